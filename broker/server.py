@@ -22,6 +22,7 @@ from broker.cluster.raft_setup import (
     make_repair_only_node,
     raise_level,
     restore_commands,
+    upgrade_commands,
 )
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
@@ -527,6 +528,7 @@ class Broker:
         raft = self._make_raft(log, machine, installer)
         raft.check_command = partial(check_proposal, store)
         raft.restore_commands = restore_commands
+        raft.upgrade_commands = partial(upgrade_commands, raft, store)
         context = make_context(
             config,
             clock,

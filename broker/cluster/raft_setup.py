@@ -17,7 +17,7 @@ from broker.config import BrokerConfig, parse_address
 from broker.disk.join_marker import Joining, read_joining, record_start
 from broker.disk.snapshot_install import Installer
 from broker.replicated.commands import encode_entry, encode_raise_level
-from broker.replicated.feature_levels import NEWEST, Level, LevelTooLowError
+from broker.replicated.feature_levels import NEWEST, OLDEST_SERVED, Level, LevelTooLowError
 from broker.replicated.forced_switch import RewindConsumers
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.topic_groups import is_seeding
@@ -144,6 +144,7 @@ def make_raft(
         incarnation=0 if joining is None else joining.incarnation,
         origin=GroupOrigin() if joining is None else joining.configuration.origin,
         level=NEWEST,
+        level_min=OLDEST_SERVED,
         configured=configured,
     )
     if is_empty and config.store.flush == "async":
@@ -231,6 +232,16 @@ def restore_commands(level: int, at_ms: int) -> list[bytes]:
     return [encode_raise_level(level), encode_entry(RewindConsumers(at_ms))]
 
 
+def upgrade_commands(raft: RaftNode, store: StateStore) -> list[bytes]:
+    """Return the command that takes new or old data to a level at which a leader serves.
+
+    That level need not wait for replicas that are down, because none without it is admitted.
+    """
+    if store.level >= OLDEST_SERVED:
+        return []
+    return [encode_raise_level(max(OLDEST_SERVED, raft.group_level))]
+
+
 class _Elected(asyncio.Event):
     """An event that is set when this replica starts to serve. Implements `RaftListener`."""
 
@@ -250,18 +261,13 @@ async def raise_level(raft: RaftNode, store: StateStore, mark: Callable[[int], N
     Runs until the newest level is reached. See `broker.replicated.feature_levels`. `mark` records
     a reached level in the data directory.
     """
-    reached, elected = 0, _Elected()
+    reached, opened_at, elected = 0, store.level, _Elected()
     raft.add_listener(elected)
     while True:
         elected.clear()
         if raft.is_serving and raft.group_level > store.level:
             with contextlib.suppress(DLedgerError):  # the next leader retries
                 await raft.submit(encode_raise_level(raft.group_level))
-                logger.info(
-                    "feature level raised in the broker group; releases that lack this level "
-                    "can no longer join: level=%d",
-                    store.level,
-                )
         with contextlib.suppress(DLedgerError):  # retried in the next round
             while raft.is_serving and is_seeding(store.rows):
                 await raft.submit(encode_raise_level(store.level))
@@ -270,6 +276,12 @@ async def raise_level(raft: RaftNode, store: StateStore, mark: Callable[[int], N
                 raft.set_feature_level(store.level)
                 mark(store.level)
                 reached = store.level
+                if reached > opened_at:
+                    logger.info(
+                        "feature level raised in the broker group; releases that lack this level "
+                        "can no longer join: level=%d",
+                        reached,
+                    )
         if reached == NEWEST and not is_seeding(store.rows):
             return
         # A new broker group must not refuse its first requests for lack of a level.

@@ -25,7 +25,6 @@ from typing import Final
 from broker.disk.install_marker import begin_installation, end_installation, forget_installation
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.stores import Stores
-from broker.replicated.feature_levels import Level
 from dledger.errors import (
     CorruptRecordError,
     DiskFailureError,
@@ -135,10 +134,10 @@ class Installer:
         """The log index of an installed snapshot that the log has not reached yet, or 0."""
         return 0 if self._catching_up is None else self._catching_up.applied_index
 
-    def open_newest(self, level: int) -> FileReader | None:
-        """Open the newest snapshot for a follower at a feature level, if it can use it."""
+    def open_newest(self) -> FileReader | None:
+        """Open the newest snapshot for a follower, if there is one."""
         newest = self._snapshots.newest
-        if newest is None or (level < Level.TOPIC_POLICIES and not self._snapshots.has_old_format):
+        if newest is None:
             return None
         if newest == self._last_sent:
             self._stores.snapshot_resent.set()

@@ -8,12 +8,11 @@ import logging
 from functools import partial
 
 from broker.disk.maintenance_thread import Maintenance
-from broker.disk.old_snapshot import convert_prepared
 from broker.disk.stores import Stores
 from broker.replicated.command_types import CommandType
-from broker.replicated.feature_levels import Level
+from broker.replicated.feature_levels import OLDEST_SERVED
 from broker.task_health import TaskHealth
-from dledger.errors import DiskFullError, RepairPendingError
+from dledger.errors import RepairPendingError
 from store.state.lmdb_env import CopyAbortedError
 from store.state.snapshots import SnapshotInfo
 from store.state.state_store import StateStore
@@ -78,9 +77,8 @@ class Snapshotter:
             return False
         if covered + 1 < log.first_index:  # a repair has removed entries that a replay would need
             return True
-        if store.level < Level.TOPIC_POLICIES and (newest is None or snapshots.has_old_format):
-            # A snapshot in the old format costs a pass over the log, so only retention takes one.
-            return False
+        if store.level < OLDEST_SERVED:
+            return False  # the old release may start again, and could not read a new snapshot
         oldest, grown_bytes = log.oldest_segment(), log.offset_end - self._offset_end
         frees_oldest = oldest is not None and covered <= oldest.last_index < applied
         if snapshots.has_old_format or (
@@ -153,8 +151,6 @@ class Snapshotter:
                 # Never replace it with an older one, from which the log no longer continues.
                 if newest is not None and self._is_superseded(info):
                     return newest
-                if stores.store.level < Level.TOPIC_POLICIES:
-                    info = await self._in_old_format(info)
                 await self._maintenance.run(partial(stores.snapshots.commit, info))
             logger.info(
                 "snapshot taken: applied_index=%d size_bytes=%d",
@@ -176,19 +172,6 @@ class Snapshotter:
                     "again: reason=%s",
                     error,
                 )
-
-    async def _in_old_format(self, info: SnapshotInfo) -> SnapshotInfo:
-        """Convert the prepared snapshot for older replicas, if there is space for that."""
-        try:
-            return await convert_prepared(self._stores, self._maintenance, info)
-        except DiskFullError as error:
-            # Retention needs this snapshot to free the disk, which matters more.
-            logger.warning(
-                "no space for a snapshot in the old format; older replicas that fall behind must "
-                "be upgraded, and this replica cannot be downgraded: error=%s",
-                error,
-            )
-            return await self._maintenance.run(self._stores.snapshots.describe_prepared)
 
     def _is_superseded(self, info: SnapshotInfo) -> bool:
         """Return whether an equal or newer snapshot exists, usually one from the leader."""

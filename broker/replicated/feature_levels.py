@@ -13,6 +13,9 @@ their old meaning:
 
 The level never decreases. An older version stops at a state or entry that it does not support, and
 `store.log.level_marker` keeps it from opening the data at all.
+
+Entries of all levels are applied, but a leader serves only at `OLDEST_SERVED` or above: it raises a
+lower level before the first entry of its term. Replicas that lack this level are refused.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ class Level(IntEnum):
 
 
 NEWEST: Final = max(Level)
+OLDEST_SERVED: Final = Level.TOPIC_POLICIES
 
 
 class LevelTooLowError(InvalidParameterError):

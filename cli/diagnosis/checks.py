@@ -574,7 +574,10 @@ def _level(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     known = max(each.number("programLevel") for each in members)
     text = f"{group}: at feature level {reached}"
     if reached < known:
-        text += f" of {known} until all its replicas run the new version; you can still go back"
+        text += (
+            f" of {known} until all its replicas run the new version (rebuild or remove one that "
+            f"is lost); you can still go back to a version with level {reached}"
+        )
     yield Finding(kind=Kind.LEVEL, level=Level.GOOD, text=text)
 
 

@@ -529,7 +529,7 @@ class Engine(SyncObjAdapter):
                 "term": message["term"],
                 "current_term": current,
                 "granted": granted,
-                "round": message.get("round", 0),
+                "round": message["round"],
             },
         )
 
@@ -543,8 +543,7 @@ class Engine(SyncObjAdapter):
             self._pre_votes is None
             or not (self._is_voter(node) or node.id in self._standbys)
             or message["term"] != self.current_term + 1
-            # Ignore stale rounds. The first release does not send a round.
-            or message.get("round", 0) not in (0, self._pre_vote_round)
+            or message["round"] != self._pre_vote_round
         ):
             return
         if not message["granted"]:
@@ -1342,11 +1341,11 @@ class Engine(SyncObjAdapter):
             progress.is_held_back = True
             self._probe_first_index(node)
             return False
-        reader = self._host.open_snapshot(node.id)
+        reader = self._host.open_snapshot()
         if reader is None or reader.applied_index < first:
             logger.warning(
                 "a follower needs a snapshot to catch up, but the leader has none that it can "
-                "use; if the follower runs an older release, upgrade it: follower=%s",
+                "use: follower=%s",
                 node.id,
             )
             if reader is not None:

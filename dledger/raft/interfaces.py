@@ -394,8 +394,8 @@ class SnapshotExchange(Protocol):
         """The index that the log must reach to catch up with an installed snapshot, or 0."""
         ...
 
-    def open_newest(self, level: int) -> SnapshotReader | None:
-        """Open the newest snapshot, or return None if there is none for a feature level."""
+    def open_newest(self) -> SnapshotReader | None:
+        """Open the newest snapshot, or return None if there is none."""
         ...
 
     def receive(self, applied_index: int, size_bytes: int, crc: int) -> SnapshotWriter:
@@ -456,8 +456,8 @@ class EngineHost(Protocol):
         """Handle a Raft membership change taking effect or being committed."""
         ...
 
-    def open_snapshot(self, peer_id: str) -> SnapshotReader | None:
-        """Open the newest snapshot, or return None if there is none that the peer can use."""
+    def open_snapshot(self) -> SnapshotReader | None:
+        """Open the newest snapshot, or return None if there is none."""
         ...
 
     def receive_snapshot(self, applied_index: int, size_bytes: int, crc: int) -> SnapshotWriter:

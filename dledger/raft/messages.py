@@ -45,8 +45,8 @@ _FIELDS: dict[str, dict[str, type | tuple[type, ...]]] = {
     },
     "request_vote": {"term": int, "last_log_index": int, "last_log_term": int},
     "response_vote": {"term": int},
-    "pre_vote": {"term": int, "last_log_index": int, "last_log_term": int},
-    "pre_vote_response": {"term": int, "current_term": int, "granted": bool},
+    "pre_vote": {"term": int, "round": int, "last_log_index": int, "last_log_term": int},
+    "pre_vote_response": {"term": int, "round": int, "current_term": int, "granted": bool},
     "timeout_now": {"term": int},
     "snapshot_piece": {
         "term": int,
@@ -84,12 +84,10 @@ _FIELDS: dict[str, dict[str, type | tuple[type, ...]]] = {
 # Messages that bypass the engine. See `RepairLink`.
 REPAIR_TYPES = frozenset({"repair_request", "repair_response"})
 
-# Optional fields, which the first release neither sends nor reads.
+# Optional fields. Older releases neither send nor read some of them.
 _LATER_FIELDS: dict[str, dict[str, type]] = {
     "append_entries": {"unapplied": int, "awaited": int},
     "next_node_idx": {"full": bool, "applied": int, "blocked": bool, "copying": bool},
-    "pre_vote": {"round": int},
-    "pre_vote_response": {"round": int},
 }
 
 _encode = msgspec.msgpack.Encoder().encode

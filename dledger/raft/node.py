@@ -223,13 +223,11 @@ class SnapshotHost:
 
     _engine: Engine
     _snapshots: SnapshotExchange | None
-    _levels: dict[str, int]
     _stopped: bool
 
-    def open_snapshot(self, peer_id: str) -> SnapshotReader | None:
-        """Open the newest snapshot, or return None if there is none that the peer can use."""
-        level = self._levels.get(peer_id, 0)
-        return None if self._snapshots is None else self._snapshots.open_newest(level)
+    def open_snapshot(self) -> SnapshotReader | None:
+        """Open the newest snapshot, or return None if there is none."""
+        return None if self._snapshots is None else self._snapshots.open_newest()
 
     def receive_snapshot(self, applied_index: int, size_bytes: int, crc: int) -> SnapshotWriter:
         """Start receiving a snapshot."""
@@ -300,6 +298,7 @@ class RaftNode(SnapshotHost):
         incarnation: int = 0,
         origin: GroupOrigin | None = None,
         level: int = 0,
+        level_min: int = 0,
         configured: Configuration | None = None,
     ) -> None:
         """Create a node. Call `start` to join the broker group.
@@ -322,6 +321,7 @@ class RaftNode(SnapshotHost):
             incarnation: The incarnation of a joining replica. Used only if the log is new.
             origin: The broker group's origin, if known. Used only if the log is new.
             level: The highest feature level that the state machine supports. Sent to peers.
+            level_min: The feature level that peers must support.
             configured: The replica addresses in the local settings, including this replica's.
                 They are tried when the addresses in the Raft configuration do not respond.
 
@@ -345,12 +345,15 @@ class RaftNode(SnapshotHost):
         self.check_command: Callable[[Buffer | StampedCommand], None] | None = None
         # Returns the first commands after a restore, given this replica's level and the time.
         self.restore_commands: Callable[[int, int], list[bytes]] = lambda *_: []
+        # Returns the commands that take the data to `level_min`; none if it is there.
+        self.upgrade_commands: Callable[[], list[bytes]] = list
         self._listeners: list[RaftListener] = []
         self._pending = Proposals(self._fatal)
         self._barriers = ReadBarriers()
         self._apply_barriers = ApplyBarriers()
         self._transfer: LeadershipTransfer | None = None
         self._level = level
+        self._level_min = level_min
         self._levels: dict[str, int] = {}  # feature levels reported by peers
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -800,10 +803,10 @@ class RaftNode(SnapshotHost):
         )
 
     def first_commands(self) -> list[bytes]:
-        """Return the commands of a restore, if this is the first leader since."""
+        """Return the commands of a restore or an upgrade, if this is the first leader since."""
         origin = self.identity.origin
         if origin is None or not origin.restore_id or self._log.last_term > origin.restored_term:
-            return []
+            return self.upgrade_commands()
         return self.restore_commands(self._level, max(origin.restored_ms, self._clock.wall_ms()))
 
     def supersede(self) -> None:
@@ -949,11 +952,28 @@ class RaftNode(SnapshotHost):
             self.on_origin(peer.origin)
         if self._stopped:
             raise PeerRefusedError(f"replica {self.replica_id} is stopping")
+        self._check_release(peer)
         if self._membership.admit(peer, has_leader=self._engine.has_leader()):
             self._engine.peers_changed()
         self.on_members_changed()
         if peer.level is not None:
             self._levels[peer.replica_id] = peer.level
+
+    def _check_release(self, peer: Identity) -> None:
+        """Refuse a peer below `level_min`, and halt if the broker group may still run its release.
+
+        Otherwise two upgraded replicas would raise the level beside a running old one.
+        """
+        if peer.level is None or peer.level >= self._level_min:
+            return
+        error = PeerRefusedError(
+            f"replica {peer.replica_id} runs a dledger release with feature level {peer.level}, "
+            f"but a rolling upgrade needs level {self._level_min}: stop all replicas of the broker "
+            "group, upgrade them all, then start them. Their data is kept"
+        )
+        if self.upgrade_commands() and peer.replica_id in self._membership.peers():
+            self._fatal(error)
+        raise error
 
     def set_feature_level(self, level: int) -> None:
         """Record the broker group's feature level. See `Membership.set_feature_level`."""

@@ -166,7 +166,7 @@ class ListSnapshots:
         removal.run()
         return len(removal.segments)
 
-    def open_newest(self, level: int) -> Reader | None:
+    def open_newest(self) -> Reader | None:
         """Open the newest snapshot, or return None if there is none."""
         newest = self._storage.newest
         return None if newest is None else Reader(*newest)

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from jepsen_tests.sim.file_faults import unwatched
 from jepsen_tests.sim.host import Host
+from jepsen_tests.sim.old_format import write_old_format
 from jepsen_tests.sim.trace import DISKS
 from store.state.lmdb_env import DATA_FILE
-from store.state.old_format import OldFormatWriter
 from store.state.state_store import INDEX_DIRECTORY
 
 if TYPE_CHECKING:
@@ -90,11 +90,7 @@ class MachineFaults:
         state = host.app.broker.config.data_directory / "state"
         world.kill(host)
         with unwatched():
-            # The migration does not read the old message index, so it can stay empty.
-            writer = OldFormatWriter(state / DATA_FILE)
-            writer.copy_tables()
-            writer.finish()
-            writer.discard()
+            write_old_format(state / DATA_FILE)
             shutil.rmtree(state / INDEX_DIRECTORY)
         if operations:
             world.crash_at(host, operations, power=False)

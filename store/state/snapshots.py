@@ -130,7 +130,7 @@ class Snapshots:
                 make_directory(self.directory)  # it may have been lost
                 make_folder(new)
                 copy_to(new)
-            return self.describe_prepared()
+            return self._describe_prepared()
         except BaseException as error:
             shutil.rmtree(new, ignore_errors=True)
             # Retention frees no space without a snapshot, so the next attempt needs this room.
@@ -143,7 +143,7 @@ class Snapshots:
         """The data file that `prepare` writes."""
         return self.directory / NEW / DATA_FILE
 
-    def describe_prepared(self) -> SnapshotInfo:
+    def _describe_prepared(self) -> SnapshotInfo:
         """Sync the prepared data file and write its manifest. Raises like `prepare`."""
         new = self.directory / NEW
         with store_errors(new):

@@ -36,7 +36,7 @@ class MemorySnapshots:
         self.newest = (index, msgspec.msgpack.encode((self.machine.applied, self.filler)))
         self.log.drop_before(min(index - keep, self.log.durable_index))
 
-    def open_newest(self, level: int) -> Reader | None:
+    def open_newest(self) -> Reader | None:
         return None if self.newest is None else Reader(*self.newest)
 
     def receive(self, applied_index: int, size_bytes: int, crc: int) -> Writer:

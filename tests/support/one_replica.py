@@ -188,7 +188,7 @@ class OurReplica:
     def wake(self) -> None:
         pass
 
-    def open_snapshot(self, peer_id: str) -> None:
+    def open_snapshot(self) -> None:
         return None
 
     def receive_snapshot(self, applied_index: int, size_bytes: int, crc: int) -> Writer:
@@ -277,6 +277,7 @@ class OurReplica:
         self.tick()
         term = self.engine.current_term
         granted = {"term": term + 1, "current_term": term, "granted": True}
+        granted["round"] = getattr(self.engine, "_pre_vote_round", 0)
         for peer in self.electors if self.engine.has_log() else self.engine.voter_ids():
             self.receive(peer, {"type": "pre_vote_response", **granted})
         self.vote()

@@ -19,7 +19,6 @@ ROOT = Path(__file__).resolve().parents[2]
 # Versions by commit, oldest first.
 RELEASES = {"67fe892": "0.1.0", "46f6c5da": "0.2.0", "19a7b61f": "0.3.0"}
 COMMIT, V0_2, *_, NEWEST = RELEASES
-VERSION = RELEASES[COMMIT]
 COMMAND = "from cli.main import main; main()"
 CREATE = """
 import json, sys

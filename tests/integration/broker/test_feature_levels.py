@@ -4,21 +4,19 @@ import asyncio
 
 import pytest
 
-from broker.admin import users
 from broker.cluster import raft_setup
 from broker.replicated import feature_levels
 from broker.replicated.commands import encode_commit_offsets, encode_entry
+from broker.replicated.feature_levels import OLDEST_SERVED
 from broker.replicated.topic_groups import ReleaseTopic
-from dledger.access.credentials import make_credentials, write_credentials
 from dledger.codes import EXT_REFUSAL
 from dledger.codes import RequestCode as Code
-from dledger.errors import StoreError
+from dledger.errors import PeerRefusedError, StoreError
 from dledger.message import Property
 from dledger.remoting.bodies.migration import encode_body
 from dledger.teams import TeamChange
-from tests.integration.access.test_access import SigningClient
 from tests.integration.access.test_lite_isolation import create_parent, subscribe
-from tests.support.brokers import broker_group, serving_leader, single_broker
+from tests.support.brokers import broker_group, ready_leader, serving_leader, single_broker
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
@@ -32,38 +30,41 @@ async def test_a_fully_upgraded_group_reaches_the_newest_feature_level(tmp_path)
         )
 
 
-def test_one_older_replica_holds_the_feature_level_back(tmp_path, monkeypatch):
-    credentials = make_credentials("root")
-    write_credentials(tmp_path / "own.toml", credentials)
-    access = {"credentials": str(tmp_path / "own.toml")}
-
-    async def main():
-        async with broker_group(tmp_path, access=access) as brokers:
-            leader = await serving_leader(brokers)
-            others = [b for b in brokers.values() if b is not leader]
-            await until(
-                lambda: set(leader.raft._levels) == {b.config.replica_id for b in others},
-                "both have said hello",
-            )
-            assert leader.raft.group_level == 0
-            await asyncio.sleep(3 * raft_setup.LEVEL_CHECK_S)
-            assert {b.store.level for b in brokers.values()} == {0}
-            root = SigningClient(leader.address, "root", credentials.secret_key)
-            user = b'{"password": "a secret of ann"}'
-            refused = await root.call(Code.AUTH_CREATE_USER, {"username": "ann"}, user)
-            assert f"all replicas run this version: upgrade or start {made[0]}" in refused.remark
-            await root.close()
-
-    made = []
+def run_at_levels(monkeypatch, levels):
+    """Make replicas announce the levels of other releases, which admit any peer."""
     real = raft_setup.RaftNode
 
-    def first_is_older(**arguments):
-        made.append(arguments["replica_id"])
-        return real(**{**arguments, "level": 0 if len(made) == 1 else arguments["level"]})
+    def node(**arguments):
+        if (level := levels.get(arguments["replica_id"])) is not None:
+            arguments |= {"level": level, "level_min": 0}
+        return real(**arguments)
 
-    monkeypatch.setattr(raft_setup, "RaftNode", first_is_older)
-    monkeypatch.setattr(users, "LEVEL_WAIT_S", 0.2)
-    asyncio.run(main())
+    monkeypatch.setattr(raft_setup, "RaftNode", node)
+
+
+async def test_one_older_replica_holds_the_feature_level_back(tmp_path, monkeypatch):
+    run_at_levels(monkeypatch, {"broker-a-0": OLDEST_SERVED})
+    async with broker_group(tmp_path) as brokers:
+        leader = await serving_leader(brokers)
+        await until(lambda: all(leader.raft.levels.values()), "both have said hello")
+        await asyncio.sleep(3 * raft_setup.LEVEL_CHECK_S)
+        assert {b.store.level for b in brokers.values()} == {OLDEST_SERVED}
+
+
+async def test_a_leader_raises_the_level_before_it_serves(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.server.raise_level", lambda *_: asyncio.Event().wait())
+    async with broker_group(tmp_path, 1) as brokers:
+        assert (await serving_leader(brokers)).store.level == feature_levels.NEWEST
+
+
+@pytest.mark.parametrize("level", range(OLDEST_SERVED))
+async def test_a_replica_of_an_old_release_cannot_stop_an_upgraded_group(tmp_path, level):
+    async with broker_group(tmp_path) as brokers:
+        leader = await ready_leader(brokers)
+        peer = next(each for each in brokers.values() if each is not leader).raft.identity
+        with pytest.raises(PeerRefusedError, match=r"stop all replicas .* upgrade them all, then"):
+            leader.raft.admit(peer._replace(level=level))
+        assert leader.raft.is_serving
 
 
 @pytest.mark.steady_time

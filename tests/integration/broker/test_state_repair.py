@@ -65,7 +65,7 @@ async def test_a_snapshot_that_is_sent_again_is_verified_at_once(
     stores = broker._services.stores
     flip_at(stores.snapshots.data_file(await Snapshotter(stores, InlineMaintenance()).take()), 100)
     for _ in range(2):
-        broker.raft._snapshots.open_newest(Level.DATA_IN_LOG).close()
+        broker.raft._snapshots.open_newest().close()
     await until(lambda: stores.repair_counts()["snapshot"] == 1, "the snapshot is removed")
     await client.close()
     await broker.stop()

@@ -86,14 +86,11 @@ async def test_a_subscription_that_only_a_follower_sees_is_replicated(tmp_path):
         await until(lambda: all(listed(b) == ["shy"] for b in brokers.values()), "all list it")
 
 
-async def test_the_offsets_of_the_previous_level_fill_the_table(tmp_path, monkeypatch):
-    async def stay(*_):
-        await asyncio.Event().wait()
-
-    monkeypatch.setattr("broker.server.raise_level", stay)
-    monkeypatch.setattr("tests.support.brokers.NEWEST", 0)
+async def test_the_offsets_of_the_previous_level_fill_the_table(
+    tmp_path, monkeypatch, older_release
+):
+    monkeypatch.setattr("tests.support.brokers.NEWEST", older_release)
     async with broker_with(tmp_path) as (broker, client, _):
-        await broker.raft.submit(encode_raise_level(feature_levels.Level.TOPIC_POLICIES))
         await commit(client, "old", 0)
         await client.heartbeat("c", "old", {"other": "*"})
         await client.heartbeat("c", "brief", {"t": "*"})
@@ -118,22 +115,21 @@ async def test_the_offsets_of_the_previous_level_fill_the_table(tmp_path, monkey
         )
 
 
-async def test_the_table_is_filled_in_steps_and_offsets_count_meanwhile(tmp_path, monkeypatch):
-    async def stay(*_):
-        await asyncio.Event().wait()
-
-    monkeypatch.setattr("broker.server.raise_level", stay)
-    monkeypatch.setattr("tests.support.brokers.NEWEST", 0)
+async def test_the_table_is_filled_in_steps_and_offsets_count_meanwhile(
+    tmp_path, monkeypatch, older_release
+):
+    monkeypatch.setattr("tests.support.brokers.NEWEST", older_release)
+    monkeypatch.setattr("broker.server.raise_level", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr(topic_groups, "SEEDED_PER_COMMAND", 2)
     groups = ["a", "bb", "c", "dd", "e"]
     async with broker_with(tmp_path) as (broker, client, _):
-        await broker.raft.submit(encode_raise_level(feature_levels.Level.TOPIC_POLICIES))
         for group in groups:
             await commit(client, group, 0)
         await broker.raft.submit(encode_raise_level(feature_levels.Level.DATA_IN_LOG))
         assert listed(broker) == ["a", "c"]
         assert (await Consumption.load(broker._services.context)).groups_of("t") == set(groups)
         assert (await release(client, "e")).code != 0, "a later step would undo it"
+        broker.raft._level = feature_levels.NEWEST
         await asyncio.wait_for(raise_level(broker.raft, broker.store, lambda _: None), 30)
         assert listed(broker) == groups
         assert (await release(client, "e")).code == 0
@@ -141,15 +137,12 @@ async def test_the_table_is_filled_in_steps_and_offsets_count_meanwhile(tmp_path
         assert listed(broker) == groups[:-1]
 
 
-async def test_a_bound_queue_without_a_worker_enters_the_table(tmp_path, monkeypatch):
-    async def stay(*_):
-        await asyncio.Event().wait()
-
-    monkeypatch.setattr("broker.server.raise_level", stay)
-    monkeypatch.setattr("tests.support.brokers.NEWEST", 0)
+async def test_a_bound_queue_without_a_worker_enters_the_table(
+    tmp_path, monkeypatch, older_release
+):
+    monkeypatch.setattr("tests.support.brokers.NEWEST", older_release)
     rules = [BindingRule(exchange="t", kind="fanout", routing_key="", queue="bound")]
     async with broker_with(tmp_path) as (broker, _, _):
-        await broker.raft.submit(encode_raise_level(feature_levels.Level.TOPIC_POLICIES))
         await broker.raft.submit(encode_entry(ChangeBindings("t", "bound", rules, [], [0])))
         await broker.raft.submit(encode_raise_level(feature_levels.Level.DATA_IN_LOG))
         assert listed(broker) == ["bound"]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.replicated.feature_levels import NEWEST
+from broker.replicated.feature_levels import NEWEST, OLDEST_SERVED
 from cli.cluster import LocalCluster
 from cli.cluster.probe import broker_runtime
 from cli.cluster.processes import server_environment
@@ -30,7 +30,8 @@ from dledger import (
 from tests.support.ports import free_port_base
 from tests.support.process_cluster import address_of, whole
 from tests.support.process_load import Load
-from tests.support.released import VERSION, Released
+from tests.support.released import COMMIT, RELEASES, V0_2, Released
+from tests.support.released import NEWEST as V0_3
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -43,6 +44,7 @@ SHORT_LOG = {
     "timing": {"retention_check_s": 0.2},
 }
 A, B, C = "broker-a-0", "broker-a-1", "broker-a-2"
+STEPS = "stop all replicas of the broker group, upgrade them all, then start them"
 
 OLD_CLIENT = """
 import sys
@@ -58,8 +60,8 @@ with PushConsumer(
 
 
 @pytest.fixture
-def released(tmp_path: Path) -> Released:
-    return Released(tmp_path / "released")
+def released(tmp_path: Path, commit: str) -> Released:
+    return Released(tmp_path / "released", commit)
 
 
 @pytest.fixture
@@ -173,6 +175,19 @@ def has_caught_up(status: ClusterStatus, name: str) -> bool:
     return own is not None and newest - own < 100
 
 
+def dledger(*arguments: str) -> str:
+    command = [sys.executable, "-P", "-m", "cli", *arguments]
+    done = subprocess.run(
+        command, env=server_environment(), capture_output=True, check=False, timeout=120
+    )
+    assert done.returncode == 0, done.stderr.decode()
+    return done.stdout.decode()
+
+
+def level_of(cluster: LocalCluster, name: str) -> int:
+    return int((broker_runtime(address_of(cluster, name)) or {}).get("groupLevel", 0))
+
+
 def doctor(cluster: LocalCluster) -> dict[str, str]:
     """Return the findings of `dledger doctor` by check name."""
     command = [sys.executable, "-P", "-m", "cli", "doctor", "--data", str(cluster.directory)]
@@ -182,8 +197,9 @@ def doctor(cluster: LocalCluster) -> dict[str, str]:
     return {found["check"]: found["text"] for found in json.loads(done.stdout)["findings"]}
 
 
+@pytest.mark.parametrize(("commit", "level"), [(V0_2, 3), (V0_3, 4)])
 def test_a_rolling_upgrade_is_reversible_until_all_replicas_are_new(
-    released: Released, cluster: LocalCluster
+    released: Released, cluster: LocalCluster, commit: str, level: int
 ) -> None:
     def exchange(name: str, *, back: bool = False) -> None:
         cluster.stop_one(name)
@@ -208,8 +224,8 @@ def test_a_rolling_upgrade_is_reversible_until_all_replicas_are_new(
             exchange(A)
             lead(A)  # new leader, two old followers
             shown = doctor(cluster)
-            assert f"{VERSION}: {B}, {C}; " in shown["versions"]
-            assert f"broker-a: at feature level 0 of {NEWEST} until all" in shown["level"]
+            assert f"{RELEASES[commit]}: {B}, {C}; " in shown["versions"]
+            assert f"broker-a: at feature level {level} of {NEWEST} until all" in shown["level"]
             lead(B)
             exchange(B)
             lead(C)  # old leader, two new followers
@@ -218,9 +234,7 @@ def test_a_rolling_upgrade_is_reversible_until_all_replicas_are_new(
             lead(A)  # the old version reads all data that the new version wrote
             for name in (A, B, C):
                 exchange(name)
-            wait_until(
-                lambda: any("level raised" in cluster.log_path(n).read_text() for n in (A, B, C))
-            )
+            wait_until(lambda: level_of(cluster, B) == NEWEST)
             lead(B)
             assert doctor(cluster)["level"] == f"broker-a: at feature level {NEWEST}"
         assert not load.refused
@@ -238,6 +252,62 @@ def test_a_rolling_upgrade_is_reversible_until_all_replicas_are_new(
     cluster.wait(whole)
 
 
+@pytest.mark.parametrize("commit", [COMMIT])
+def test_the_first_release_is_upgraded_only_while_it_is_stopped(
+    released: Released, cluster: LocalCluster
+) -> None:
+    features = Features(cluster.nameserver)
+    features.use()
+
+    cluster.stop_one(A)
+    cluster.start_one(A)
+    wait_until(lambda: cluster.pid(A) is None)
+    assert STEPS in cluster.log_path(A).read_text()
+    released.start(cluster, A)  # the refusal has left the data usable
+    cluster.wait(whole)
+    features.use()
+
+    for name in (A, B, C):
+        cluster.stop_one(name)
+    for name in (A, B):  # a majority serves without the third
+        cluster.start_one(name)
+    wait_until(lambda: level_of(cluster, A) == level_of(cluster, B) == OLDEST_SERVED)
+    features.use()
+    assert "remove one that is lost" in doctor(cluster)["level"]
+
+    released.start(cluster, C)
+    wait_until(lambda: any(f"{C} runs a" in cluster.log_path(n).read_text() for n in (A, B)))
+    features.use()
+    cluster.stop_one(C)
+    cluster.start_one(C)
+    wait_until(lambda: level_of(cluster, C) == NEWEST)
+    cluster.wait(whole)
+    features.check()
+    released.run(OLD_CLIENT, cluster.nameserver)
+
+    cluster.stop_one(A)
+    released.start(cluster, A)
+    wait_until(lambda: cluster.pid(A) is None)
+    assert f"{A} cannot start" in cluster.log_path(A).read_text()
+
+
+@pytest.mark.parametrize("commit", [COMMIT])
+def test_old_data_reaches_the_newest_level_once_a_lost_replica_is_removed(
+    cluster: LocalCluster,
+) -> None:
+    features = Features(cluster.nameserver)
+    features.use()
+    for name in (A, B, C):
+        cluster.stop_one(name)
+    for name in (A, B):
+        cluster.start_one(name)
+    wait_until(lambda: level_of(cluster, A) == OLDEST_SERVED)
+    dledger("broker-group", "remove-replica", "broker-a", C, "--yes", "-n", cluster.nameserver)
+    wait_until(lambda: level_of(cluster, A) == NEWEST)
+    features.check()
+
+
+@pytest.mark.parametrize("commit", [V0_2])
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
 def test_snapshots_are_compatible_between_old_and_new_replicas(
     released: Released, cluster: LocalCluster
@@ -269,26 +339,20 @@ def test_snapshots_are_compatible_between_old_and_new_replicas(
     assert not cluster.failures()
 
 
+@pytest.mark.parametrize("commit", [COMMIT])
 def test_a_released_cluster_migrates_to_a_cluster_plan(
     released: Released, cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    """Follow the guide for 0.1, which has no plan: migrate each replica on its existing data."""
+    """Follow the guide for 0.1, which has no plan: stop all replicas, and start them from one."""
     plan = tmp_path / "dledger.toml"
-
-    def dledger(*arguments: str) -> str:
-        command = [sys.executable, "-P", "-m", "cli", *arguments]
-        done = subprocess.run(
-            command, env=server_environment(), capture_output=True, check=False, timeout=120
-        )
-        assert done.returncode == 0, done.stderr.decode()
-        return done.stdout.decode()
 
     with Producer(nameserver=cluster.nameserver) as producer:
         producer.send(Message("t", b"before"))
     plan.write_text(dledger("cluster", "show", "--nameserver", cluster.nameserver))
     for name in (A, B, C):
         cluster.stop_one(name)
-        dledger("cluster", "start", "--detach", "--cluster", str(plan))
+    dledger("cluster", "start", "--detach", "--cluster", str(plan))
+    for name in (A, B, C):
         assert f"ready: {name}" in dledger("replica", "wait", name, "--cluster", str(plan))
     with PushConsumer(
         "g",

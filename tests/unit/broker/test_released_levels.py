@@ -9,23 +9,18 @@ import gzip
 import hashlib
 import json
 import shutil
-from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from broker.disk.indexer import recover_index
-from broker.disk.old_snapshot import convert_prepared
-from broker.disk.stores import Stores
 from dledger.errors import DiskFullError
 from store.state import migration
 from store.state.clean_shutdown import CleanMark, write_mark
-from store.state.lmdb_env import DATA_FILE, ReadOnlyFile
-from store.state.snapshots import Snapshots
+from store.state.lmdb_env import DATA_FILE
 from store.state.state_store import MARK_FILE, StateStore
 from tests.support.state_machine import ListLog, LogEntry, Machine
-from tests.support.workers import InlineMaintenance
 
 TESTDATA = Path(__file__).parents[1] / "testdata"
 LOGS = json.loads(gzip.decompress((TESTDATA / "level_1.json.gz").read_bytes()))
@@ -84,30 +79,3 @@ def test_without_free_space_the_conversion_changes_nothing(tmp_path, monkeypatch
     with pytest.raises(DiskFullError, match="only 40960 are free"):
         migration.migrate(tmp_path / DATA_FILE)
     assert (tmp_path / DATA_FILE).read_bytes() == old
-
-
-async def test_a_snapshot_for_older_replicas_has_the_rows_of_the_released_version(tmp_path):
-    (tmp_path / DATA_FILE).write_bytes(
-        gzip.decompress((TESTDATA / "state_format_1.mdb.gz").read_bytes())
-    )
-    machine = Machine(tmp_path / "state", level=0)
-    machine.apply(*map(bytes.fromhex, STATE_LOG["entries"]))
-    stores = Stores(ListLog(machine.log), machine.store, Snapshots(tmp_path / "snapshots"))
-    with machine.store.copying() as copy_to:
-        info = stores.snapshots.prepare(copy_to)
-    await convert_prepared(stores, InlineMaintenance(), info)
-
-    def rows(path, name):
-        with closing(ReadOnlyFile(path)) as file:
-            found = dict(file.items(name))
-        if name not in ("consume_queue", "key_index"):
-            return found
-        # The rows of deleted topics are unreachable.
-        topic_of = machine.store.topic_by_id
-        return {key: row for key, row in found.items() if topic_of(int.from_bytes(key[:4]))}
-
-    for name in (*TABLES, "timers", "timer_keys", "consume_queue", "key_index"):
-        assert rows(stores.snapshots.prepared_file, name) == rows(tmp_path / DATA_FILE, name), name
-    assert rows(tmp_path / DATA_FILE, "key_index")
-    assert migration.has_old_format(stores.snapshots.prepared_file)
-    machine.store.close()

@@ -135,7 +135,7 @@ async def test_the_event_loop_tolerates_the_deletion_of_the_newest_snapshot(
     snapshots.data_file(snapshots.newest).unlink()
     monkeypatch.setattr(lmdb, "open", None)  # the file may also be damaged
     assert not snapshots.has_old_format
-    assert replica.installer.open_newest(NEWEST) is None
+    assert replica.installer.open_newest() is None
 
 
 def test_a_snapshot_is_taken_when_the_replay_limit_is_reached(

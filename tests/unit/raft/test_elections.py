@@ -40,8 +40,9 @@ def sent_messages(replica: OurReplica, type_: str) -> list[Message]:
 
 def grant(replica: OurReplica, peer: str, **more: int) -> None:
     term = replica.engine.current_term
-    answer = {"term": term + 1, "current_term": term, "granted": True, **more}
-    replica.receive(peer, {"type": "pre_vote_response", **answer})
+    answer = {"term": term + 1, "current_term": term, "granted": True}
+    answer["round"] = sent_messages(replica, "pre_vote")[-1]["round"]
+    replica.receive(peer, {"type": "pre_vote_response", **answer, **more})
 
 
 def test_a_grant_counts_only_while_the_leader_is_silent() -> None:
@@ -62,12 +63,6 @@ def test_a_grant_counts_only_for_its_own_pre_vote_round() -> None:
     grant(replica, "c", round=first["round"])
     assert not sent_messages(replica, "request_vote")
     grant(replica, "c", round=second["round"])
-    assert sent_messages(replica, "request_vote")
-
-
-def test_a_grant_without_a_round_from_the_first_release_counts() -> None:
-    replica = follower_without_leader()
-    grant(replica, "c")
     assert sent_messages(replica, "request_vote")
 
 

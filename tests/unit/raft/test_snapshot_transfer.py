@@ -66,11 +66,11 @@ def test_the_transfer_of_a_truncated_snapshot_starts_again_with_its_replacement(
         group = RaftGroup(3, with_snapshots=True)
         victim = await lagging(group)
         snapshots = group.snapshots[(await group.serving_leader()).replica_id]
-        truncated, intact = snapshots.open_newest(0), snapshots.open_newest
+        truncated, intact = snapshots.open_newest(), snapshots.open_newest
         truncated.read = lambda *_: b""
         readers = [truncated]
         monkeypatch.setattr(
-            snapshots, "open_newest", lambda level: readers.pop() if readers else intact(level)
+            snapshots, "open_newest", lambda: readers.pop() if readers else intact()
         )
         group.network.heal()
         await group.converged()
