@@ -794,7 +794,6 @@ class Broker:
             snapshotter,
             self._maintenance,
             budget,
-            PeerStatusClient(services.client, services.context.address_of).wall_clocks,
             review=guard.review,
             can_review=guard.is_ready,
             held_topics=guard.held_topics,

@@ -292,8 +292,7 @@ class OutputForwarder(Service):
         try:
             return await self._call(name, Action.FIND, [outputs])
         except OlderVersionError:
-            with suppress(OlderVersionError):  # it has no ids at all
-                return await older_groups.find(self._others, name, outputs, TIMEOUT_S)
+            return await older_groups.find(self._others, name, outputs, TIMEOUT_S)
         except OutputRejectedError as error:
             if error.response_code == ResponseCode.SYSTEM_BUSY:
                 raise

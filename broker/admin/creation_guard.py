@@ -18,8 +18,7 @@ from typing import Final
 from broker.admin.own_creations import OwnCreations
 from broker.admin.peer_reports import fetch_report
 from broker.context import BrokerContext
-from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
-from broker.replicated.feature_levels import Level
+from broker.other_groups import OtherGroups, TargetUnavailableError
 from broker.replicated.topic_generations import generation_of
 from broker.task_health import FATAL_ERRORS
 from broker.topics.clearance import Clearance
@@ -153,9 +152,6 @@ class CreationGuard:
                 reports[name] = await fetch_report(self._others, name, query, timeout_s)
                 if not is_narrow:
                     owners.record_report(name, reports[name], began_s)
-            except OlderVersionError:
-                if is_lite:  # for other topics, it suffices that it runs and so is in their routes
-                    silent.add(name)
             except DLedgerError:
                 owners.responsive.discard(name)
                 silent.add(name)
@@ -179,7 +175,7 @@ class CreationGuard:
         store, owners = self._context.store, self._owners
         if store.topic(name) or name.startswith(GROUP_TOPIC_PREFIXES):
             return False
-        if store.level < Level.TOPIC_POLICIES or not self._context.config.nameservers:
+        if not self._context.config.nameservers:
             return False
         if is_lite or not owners.has_listed_groups:
             return True

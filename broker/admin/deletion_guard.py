@@ -23,7 +23,6 @@ from broker.context import BrokerContext
 from broker.disk.queue_trimmer import Minimums
 from broker.lite.sweeper import LiteSweeper
 from broker.messages.retention_policy import policy_of
-from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import QUEUE_ID
 from broker.runtime.time_slices import paced
 from broker.topics.automatic_attributes import is_undecided
@@ -59,7 +58,7 @@ class DeletionGuard:
         context, store = self._context, self._context.store
         limits: dict[Queue, int] = {}
         wanted: defaultdict[int, dict[int, range]] = defaultdict(dict)
-        for queue, minimum in minimums if store.level >= Level.TOPIC_POLICIES else ():
+        for queue, minimum in minimums:
             topic = store.topic_by_id(queue[0])
             if topic is not None and self._needs_review(topic):
                 limits[queue] = first_stored(queue)

@@ -37,11 +37,10 @@ from broker.exchanges.adoption import adopt_bindings, confirm, record_doubt
 from broker.exchanges.handler import PeerBinding
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import attributes_to_adopt, policy_of
-from broker.other_groups import OlderVersionError, OtherGroups
+from broker.other_groups import OtherGroups
 from broker.replicated import topic_groups
 from broker.replicated.bindings import changed
 from broker.replicated.commands import encode_entry
-from broker.replicated.feature_levels import Level
 from broker.replicated.topic_groups import has_group_table
 from broker.runtime.time_slices import paced
 from broker.system_topics import dead_letter_topic_config
@@ -195,8 +194,7 @@ class PeerGroups:
                 topic_count,
                 len(context.store.topics),
             )
-            is_due = now_s >= due_s or (context.raft.is_serving and topic_count > before)
-            if is_due and context.store.level >= Level.TOPIC_POLICIES:
+            if now_s >= due_s or (context.raft.is_serving and topic_count > before):
                 await self.ask()
                 due_s = now_s + INTERVAL_S
 
@@ -231,10 +229,7 @@ class PeerGroups:
                 known = self._kept = {name: (self._kept or {}).get(name) for name in answers}
                 for name, answer in answers.items():
                     if isinstance(answer, DLedgerError):
-                        if isinstance(answer, OlderVersionError):
-                            known[name] = set()  # its version cannot keep a topic
-                        else:
-                            heard.silent.add(name)
+                        heard.silent.add(name)
                         last = known[name]
                         doubtful = kept - self._absent.get(name, set())
                         doubtful |= unmarked if last is None else unmarked & last
@@ -363,10 +358,7 @@ class PeerGroups:
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            if isinstance(error, OlderVersionError):
-                self.owners.responsive.add(name)
-            else:
-                self.owners.responsive.discard(name)
+            self.owners.responsive.discard(name)
             return error
         self.owners.record_report(name, report, requested_s)
         self._terms[name] = term

@@ -20,7 +20,6 @@ from broker.access.users import (
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
-from broker.replicated.feature_levels import Level
 from broker.replicated.users import ChangeAccess
 from dledger.access.credentials import check_name, check_secret
 from dledger.access.policies import RULES_MAX, Rule, gains, make_rule
@@ -32,7 +31,6 @@ from dledger.errors import (
     InvalidParameterError,
     NotFoundError,
     PermissionDeniedError,
-    RequestError,
 )
 from dledger.remoting.bodies.access import (
     SUBJECT,
@@ -48,8 +46,6 @@ from dledger.remoting.server import Connection
 
 GRACE_MAX_MS: Final = 30 * 86_400_000
 OLD_MAX: Final = 4  # replaced secrets that may still be valid
-LEVEL_WAIT_S: Final = 5.0
-_POLL_S: Final = 0.05
 _SUPER, _NORMAL, _ENABLED, _DISABLED = "Super", "Normal", "enable", "disable"
 
 
@@ -413,24 +409,7 @@ class AccessHandlers:
         ]
 
     async def _put(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        await self._wait_for_level()
         await self._context.raft.submit(encode_entry(ChangeAccess(list(rows))))
-
-    async def _wait_for_level(self) -> None:
-        """Wait until the broker group's feature level (data format version) supports users.
-
-        A newly created broker group reaches that level shortly after it starts.
-        """
-        context, wanted = self._context, Level.USERS
-        deadline = context.clock.monotonic() + LEVEL_WAIT_S
-        while context.store.level < wanted:
-            if context.clock.monotonic() >= deadline:
-                older = [name for name, level in context.raft.levels.items() if level < wanted]
-                raise RequestError(
-                    "users can be managed only when all replicas run this version: "
-                    f"upgrade or start {', '.join(older) or 'the other replicas'}"
-                )
-            await asyncio.sleep(_POLL_S)
 
 
 def _differences(before: User, after: User) -> str:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import msgspec
 
@@ -39,14 +38,6 @@ class PeerStatusClient:
             )
         except KeyError, ValueError, msgspec.DecodeError:
             return None
-
-    async def wall_clocks(self, replica_ids: Iterable[str]) -> list[int]:
-        """Return the wall times, in ms, of the replicas that respond."""
-        responses = await asyncio.gather(
-            *(self._runtime_info(replica_id) for replica_id in replica_ids)
-        )
-        texts = [response.get("wallClockMs", "") for response in responses]
-        return [int(text) for text in texts if text.isascii() and text.isdigit()]
 
     async def commit_index(self, replica_id: str) -> int | None:
         """Return the commit index of the given replica, which is expected to be the leader.

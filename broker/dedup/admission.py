@@ -24,13 +24,11 @@ from broker.dedup.limit import id_limit
 from broker.dedup.peers import IDS_PER_QUERY, TIMEOUT_S, PeerUnavailableError, TopicPeers
 from broker.dedup.table import IdTable, Prefetched, PrefetchNeededError
 from broker.messages.fair_share import Shortage, is_in_reserve
-from broker.replicated.feature_levels import Level
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.errors import (
     DLedgerError,
     FlowControlError,
-    MessageRejectedError,
     NotLeaderError,
     TopicNotFoundError,
 )
@@ -90,15 +88,6 @@ class Admission(Service):
         # By the IDs of a request's topics: the waiting requests, and the claimed ids.
         self._waiting: dict[tuple[int, ...], list[Lookup]] = {}
         self._claims: dict[tuple[int, ...], set[bytes]] = {}
-
-    def check_level(self) -> None:
-        """Raise `MessageRejectedError` if some replica could not record ids."""
-        level = self._context.store.level
-        if level < Level.TOPIC_POLICIES:
-            raise MessageRejectedError(
-                f"deduplication ids require feature level {Level.TOPIC_POLICIES:d}, but the broker "
-                f"group is at level {level}: upgrade all its replicas first"
-            )
 
     def look_up(self, lookup: Lookup) -> None:
         """Call one of the request's callbacks, at once if that needs no peer and few reads.

@@ -21,7 +21,6 @@ from broker.other_groups import OtherGroups
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import DIGEST_BYTES, IdRow, PutIds, RemovePeer
-from broker.replicated.feature_levels import Level
 from broker.system_topics import SCHEDULE_TOPIC
 from dledger.codes import EXT_RETIRED
 from dledger.codes import RequestCode as Code
@@ -86,11 +85,10 @@ class DedupHandlers:
         name = decode_body(command.body, str)
         if not name:
             raise InvalidParameterError("the name of the broker group must not be empty")
-        if self._context.store.level >= Level.TOPIC_POLICIES:
-            is_own = name == self._context.config.broker_name
-            removal = RemovePeer("" if is_own else name, EXT_RETIRED in command.ext)
-            await self._context.raft.submit(encode_entry(removal))
-            self._context.audit(command, f"stopped looking up deduplication ids in {name}")
+        is_own = name == self._context.config.broker_name
+        removal = RemovePeer("" if is_own else name, EXT_RETIRED in command.ext)
+        await self._context.raft.submit(encode_entry(removal))
+        self._context.audit(command, f"stopped looking up deduplication ids in {name}")
         connection.reply(command)
 
     @handles(Code.COPY_DEDUP_IDS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
@@ -157,7 +155,6 @@ class DedupHandlers:
         """
         context = self._context
         self._others.check_target(command)
-        self._admission.check_level()
         new: list[IdRow] = []
         for name, rows in decode_body(command.body, CopiedRows).items():
             topic = context.store.topic(name)

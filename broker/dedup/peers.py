@@ -29,7 +29,7 @@ from contextlib import suppress
 from typing import Final
 
 from broker.context import BrokerContext
-from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
+from broker.other_groups import OtherGroups, TargetUnavailableError
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import AddPeers, Peers, peers_of
 from broker.service import Service
@@ -227,10 +227,7 @@ class TopicPeers(Service):
 
     async def _announce(self, name: str, topic: TopicConfig) -> bool:
         request = JoinTopic(topic.name, self._context.config.broker_name)
-        try:
-            return await self._call(name, Code.JOIN_DEDUP_PEERS, request, bool)
-        except OlderVersionError:
-            return False  # it has no ids, and announces itself once it is upgraded
+        return await self._call(name, Code.JOIN_DEDUP_PEERS, request, bool)
 
     async def _call[T](self, name: str, code: Code, request: object, result: type[T]) -> T:
         body = await self._others.call(name, code, request, timeout_s=TIMEOUT_S)

@@ -11,7 +11,6 @@ from struct import Struct
 
 from broker.config import TimersSection, parse_levels
 from broker.messages.delays import DelayRules, Schedule
-from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import EncodedMessage, SendIdentity
 from broker.system_topics import TIMER_TOPIC
 from broker.topics.catalog import NotCreatedYetError
@@ -96,8 +95,8 @@ class Delays:
         So each destination queue gets its own derived producer ID.
 
         The ID is derived from the topic's name, so it stays the same if the topic is re-created. It
-        is derived from the topic's ID instead below `Level.GROUP_CLOCK`, or if the internal queue
-        already knows that form.
+        is derived from the topic's ID instead if the internal queue knows that form, which
+        releases before `Level.GROUP_CLOCK` used.
 
         Args:
             identity: The producer ID and sequence number that the producer sent.
@@ -106,7 +105,7 @@ class Delays:
             is_known: Returns whether the internal queue has seen a send with a given identity.
         """
         by_id = _identity(identity, topic.topic_id, queue_id)
-        if self._store.level < Level.GROUP_CLOCK or is_known(by_id):
+        if is_known(by_id):
             return by_id
         return _identity(identity, 0, queue_id, topic.name)
 

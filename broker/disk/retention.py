@@ -41,7 +41,6 @@ from broker.disk.space_reclaimer import SpaceReclaimer
 from broker.disk.stores import Stores
 from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import commands
-from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import complete_by
 from broker.replicated.unfinished_jobs import abandoned_before_ms, first_job
 from broker.runtime.background_reads import background_reads
@@ -123,13 +122,12 @@ class Retention:
         snapshotter: Snapshotter,
         maintenance: Maintenance,
         budget: DiskBudget,
-        wall_clocks: Callable[[Iterable[str]], Awaitable[list[int]]],
         *,
         review: Review | None = None,
         can_review: Callable[[], Awaitable[bool]] | None = None,
         held_topics: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """`wall_clocks` fetches the wall clock times of other replicas.
+        """Create the service.
 
         `review` may lower the new minimum offsets, and `held_topics` returns the topics in which it
         currently allows no deletion; see `broker.admin.deletion_guard`. No message is deleted early
@@ -140,7 +138,6 @@ class Retention:
         self._review = review
         self._context = context
         self._stores = stores
-        self._wall_clocks = wall_clocks
         self._budget = budget
         self._deleter = SegmentDeleter(context, stores, snapshotter, maintenance, self._budget)
         self._ages = SegmentAges(context, stores)
@@ -232,9 +229,8 @@ class Retention:
     async def _measure(self) -> _Facts:
         """Date the log, and tell the write gate the size of what must stay."""
         context, policies = self._context, self._policies()
-        if context.group_clock.runs:
-            count = await self._message_count(policies)
-            await self._ages.replicate_time(self._retentions(policies), count)
+        count = await self._message_count(policies)
+        await self._ages.replicate_time(self._retentions(policies), count)
         self._positions.forget_deleted()
         offset_end = self._stores.log.offset_end
         unconsumed = await self._unconsumed(policies)
@@ -268,7 +264,7 @@ class Retention:
         context, store = self._context, self._stores.store
         policies, unconsumed, kept_bytes, *_ = facts
         retentions = self._retentions(policies)
-        old = await self._age_boundary(self._ages.dated(), retentions[0])
+        old = age_boundary(self._ages.dated(), context.group_clock.now_ms() - retentions[0])
         # A shorter retention than the cluster's frees space anywhere in the log.
         is_shorter = min(retentions) < retentions[0]
         target = max(old, await preservable_end(context, kept_bytes)) if is_shorter else old
@@ -401,10 +397,8 @@ class Retention:
         def has_same_policy(topic: TopicConfig) -> bool:
             return _own_policy(topic) == policies.get(topic.topic_id)
 
-        decision = None
-        if self._stores.store.level >= Level.TOPIC_POLICIES:  # else no message is kept or moved
-            since_ms = self._jobs_since_ms() if spares_jobs else 0
-            decision = Decision(has_same_policy, self._first_stored, since_ms)
+        since_ms = self._jobs_since_ms() if spares_jobs else 0
+        decision = Decision(has_same_policy, self._first_stored, since_ms)
         await trim_queues(self._context, self._submit, minimums, reason, decision)
 
     async def _release(self, ends: Sequence[int], reason: str, *, is_short: bool) -> None:
@@ -425,10 +419,7 @@ class Retention:
 
     def _policies(self) -> dict[int, RetentionPolicy]:
         """Return the policies that differ from the cluster's retention, by topic ID."""
-        store = self._stores.store
-        if store.level < Level.TOPIC_POLICIES:
-            return {}
-        topics = store.topics.values()
+        topics = self._stores.store.topics.values()
         return {topic.topic_id: policy for topic in topics if (policy := _own_policy(topic))}
 
     def _retentions(self, policies: Mapping[int, RetentionPolicy]) -> list[int]:
@@ -529,18 +520,6 @@ class Retention:
             is_failed = topic.name.startswith(GROUP_TOPIC_PREFIXES)
             holders[FAILED if is_failed else topic.name] += sizes[topic.topic_id]
         return holders
-
-    async def _age_boundary(self, segments: Sequence[DatedSegment], retention_ms: int) -> int:
-        """Return the end of the segments that are older than the cluster's retention, or 0."""
-        context = self._context
-        now_ms = context.group_clock.now_ms()
-        if not context.group_clock.runs and age_boundary(segments, now_ms - retention_ms):
-            # Without the group clock, use the slowest wall clock. One clock that runs ahead must
-            # not delete messages for good.
-            progress = context.raft.peer_progress()
-            peers = [peer for peer, theirs in progress.items() if theirs["connected"]]
-            now_ms = min([now_ms, *await self._wall_clocks(peers)])
-        return age_boundary(segments, now_ms - retention_ms)
 
     async def _minimums(
         self,

@@ -157,8 +157,6 @@ class SegmentAges:
 
     def dated(self) -> list[DatedSegment]:
         """Return the sealed segments with the store time of each one's newest message."""
-        if not self._context.group_clock.runs:
-            return self._stamped(self._stores.log.segments())
         rows = self._stores.store.rows
         first, begun_ms = first_mark(rows)
         dated, unmarked = [], []

@@ -30,7 +30,6 @@ from broker.disk.eviction import (
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.queue_positions import QueuePositions
 from broker.disk.queue_walk import skipping_on_error
-from broker.replicated.feature_levels import Level
 from broker.runtime.time_slices import paced
 from store.state.index_buffer import Queue
 
@@ -174,7 +173,7 @@ class SpaceReclaimer:
                 plan_eviction,
                 survey.usage,
                 needed_bytes,
-                self._room_bytes(),
+                self._context.gate.move_room_bytes,
                 may_delete=may_delete,
                 amplification=amplification,
             )
@@ -226,13 +225,9 @@ class SpaceReclaimer:
 
     async def movable(self, ends: Sequence[int], queues: Sequence[Queue]) -> Sequence[int]:
         """Return the first of `ends`, up to a segment whose messages there is no room to move."""
-        context, room_bytes = self._context, self._room_bytes()
+        context, room_bytes = self._context, self._context.gate.move_room_bytes
         start = max(context.store.retained_offset, context.log.offset_min)
         if all(end - base <= room_bytes for base, end in zip([start, *ends], ends, strict=False)):
             return ends
         usage = (await survey_log(context, self._positions, ends, dict.fromkeys(queues, 0))).usage
         return ends[: movable_count(usage.sizes, usage.live, room_bytes)]
-
-    def _room_bytes(self) -> int:
-        can_move = self._context.store.level >= Level.TOPIC_POLICIES
-        return self._context.gate.move_room_bytes if can_move else 0

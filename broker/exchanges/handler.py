@@ -189,7 +189,7 @@ class BindingHandlers:
             DLedgerError: A new binding cannot be stored. Workers without it would skip its tasks.
         """
         context = self._context
-        if context.store.level < Level.TOPIC_POLICIES or (is_read and not change.takes_over):
+        if is_read and not change.takes_over:
             return False
         has_queue = context.store.topic(queue) is not None
         if is_read or change.from_start:  # the binding is in use already

@@ -276,7 +276,7 @@ class ExchangeRouter(Service):
     ) -> None:
         context, queue = self._context, target.name
         chosen = [(choice.part, choice.messages) for choice in choices if choice.part is not None]
-        wall_ms, group_ms = context.clock.wall_ms(), context.group_clock.stamp_ms()
+        wall_ms, group_ms = context.clock.wall_ms(), context.group_clock.now_ms()
         pop = PopMessages(queue, wall_ms, INVISIBLE_MS, "", [part for part, _ in chosen], group_ms)
         popped = await context.raft.submit(encode_entry(pop))
         assert isinstance(popped, Popped)

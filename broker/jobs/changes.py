@@ -181,7 +181,7 @@ class JobChangeHandlers:
         ]
         if not changes:
             return 0
-        command = ChangeVisibility(context.clock.wall_ms(), changes, context.group_clock.stamp_ms())
+        command = ChangeVisibility(context.clock.wall_ms(), changes, context.group_clock.now_ms())
         return sum(map(bool, cast("tuple[int, ...]", await self._submit(queue, command))))
 
     async def _discard(

@@ -27,7 +27,6 @@ from broker.messages.lite_rules import (
 )
 from broker.pull.admission import check_group_may_consume, readable_topic
 from broker.replicated.commands import encode_entry
-from broker.replicated.feature_levels import Level
 from broker.replicated.forced_switch import may_be_outdated
 from broker.replicated.lite_commands import ChangeSubscriptions
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, Subscription
@@ -387,7 +386,7 @@ def admit_consumer(
         DLedgerError: The client may not consume these lite topics.
     """
     topic = readable_topic(context, topic_name, QUEUE_ID)
-    if not topic.is_lite or context.store.level < Level.TOPIC_POLICIES:
+    if not topic.is_lite:
         raise InvalidParameterError(str(not_a_parent(topic.name)))
     if not 0 < len(client_id) <= CLIENT_ID_LENGTH_MAX:
         raise InvalidParameterError(f"a client id must have 1 to {CLIENT_ID_LENGTH_MAX} characters")

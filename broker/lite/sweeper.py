@@ -38,7 +38,6 @@ from broker.messages.lite_rules import expiration_ms, waits_only_for_subscribers
 from broker.messages.retention_policy import policy_of
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
-from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import EXTRAPOLATION_MAX_MS
 from broker.replicated.lite_commands import GroupProgress, SweepLite
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, LiteTable, TopicRow, parent_ids
@@ -321,9 +320,8 @@ class LiteSweeper(Service):
 
     async def sweep(self, *, is_full: bool = True) -> None:
         """Make one pass. A failure is reported, and does not hold up the other parents."""
-        if self._context.store.level >= Level.TOPIC_POLICIES:
-            async with self._sweeping:
-                await self._sweep(is_full=is_full)
+        async with self._sweeping:
+            await self._sweep(is_full=is_full)
 
     async def _sweep(self, *, is_full: bool) -> None:
         store = self._context.store

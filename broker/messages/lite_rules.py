@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from broker.messages.retention_policy import policy_of
-from broker.replicated.feature_levels import Level, LevelTooLowError
 from dledger import lite
 from dledger.attributes import ATTRIBUTES, TTL_MS, Owner, value_of
 from dledger.codes import GROUP_TOPIC_PREFIXES, ResponseCode
@@ -101,7 +100,7 @@ def subscribers_advice(topic: TopicConfig) -> str:
     return f"; if its groups read different lite topics, set {lite.WAIT_ONLY_FOR_SUBSCRIBERS}=true"
 
 
-def check_parent(existing: TopicConfig | None, wanted: TopicConfig, level: int) -> None:
+def check_parent(existing: TopicConfig | None, wanted: TopicConfig) -> None:
     """Check a new or changed topic against the rules for parents of lite topics.
 
     Raises:
@@ -118,8 +117,6 @@ def check_parent(existing: TopicConfig | None, wanted: TopicConfig, level: int) 
             if each in attributes:
                 raise InvalidParameterError(f"{each} needs message.type={lite.TYPE}")
         return
-    if level < Level.TOPIC_POLICIES:
-        raise LevelTooLowError("a parent of lite topics", Level.TOPIC_POLICIES, level)
     if name.startswith(GROUP_TOPIC_PREFIXES):
         raise InvalidParameterError(f"topic {name} belongs to a consumer group: it cannot be lite")
     if TTL_MS in attributes:

@@ -21,14 +21,13 @@ from broker.messages.copies import copy_of
 from broker.migration.remaining import holds_user_messages, pending
 from broker.other_groups import OtherGroups
 from broker.replicated.commands import encode_commit_offsets
-from broker.replicated.feature_levels import Level
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC
 from broker.runtime.message_reader import real_topic
 from broker.runtime.time_slices import until_deadline
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
-from dledger.errors import MessageRejectedError, RequestError
+from dledger.errors import MessageRejectedError
 from dledger.message import decode_stored, pack_host, reencode_properties, stored_topic
 from dledger.message.dead_letter_ids import with_dead_letter_id
 from dledger.model import TopicConfig
@@ -118,11 +117,6 @@ class ExportHandlers:
         Durability: committed on a majority of both broker groups before the response.
         """
         request = decode_body(command.body, MoveMessages)
-        if self._context.store.level < Level.TOPIC_POLICIES:
-            raise RequestError(
-                "messages can be moved only when all replicas of "
-                f"{self._context.config.broker_name} run this version: upgrade them first"
-            )
         async with self._exporter.lock:
             await self._context.raft.read_barrier()
             move = self._move_unread if request.unread else self._move_timers

@@ -187,7 +187,7 @@ class RetryExportHandlers:
     async def _lease(self, group: str, part: Part) -> pop_table.RunKey | None:
         """Hide retries from the members. Return their run, or None if a member's pop came first."""
         context, pop = self._context, Pop(group, _LEASE_MS, "", [part], is_delivery=False)
-        command = PopBatch(context.clock.wall_ms(), [pop], context.group_clock.stamp_ms())
+        command = PopBatch(context.clock.wall_ms(), [pop], context.group_clock.now_ms())
         [popped] = cast("tuple[Popped]", await context.raft.submit(encode_entry(command)))
         return pop_table.RunKey(part.start, popped.pop_ms) if all(popped.accepted) else None
 

@@ -34,7 +34,6 @@ from broker.runtime.client_registry import latest
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.time_slices import paced
-from broker.topics.history_recorder import HistoryRecorder
 from dledger import findings
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import GROUP_TOPIC_PREFIXES
@@ -185,7 +184,7 @@ class ConsumerStatusHandlers:
             is_broadcasting=context.clients.is_broadcasting(group),
             holds=holds.of_group,
             member_history=context.clients.histories.of(group),
-            keeps_history=HistoryRecorder(context).is_enabled,
+            keeps_history=True,
             copies_deleted_ms=progress.copies_deleted_ms(),
             expired=sum(context.counters.expired.get((topic.name, group), 0) for topic in topics),
             can_expire=any(map(is_checked, topics)),

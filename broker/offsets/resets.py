@@ -285,7 +285,7 @@ class ResetHandlers:
         self._context.scheduler.charge(10 * len(targets))
         self._commits.flush()  # earlier commits must not undo the reset
         events = []
-        for queue_id, offset in targets if self._history.is_enabled else ():
+        for queue_id, offset in targets:
             event = skip or self._reset_event(group, topic, queue_id, offset, acked[queue_id])
             events.append((queue_id, event))
             self._context.activity.period_ended(GroupQueue(group, topic, queue_id))

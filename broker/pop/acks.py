@@ -89,12 +89,6 @@ class StaleHandleError(RequestError):
     response_code = ResponseCode.NO_MESSAGE
 
 
-class ReleaseNotSupportedError(RequestError):
-    """The broker group's feature level is too low to undo the count of a delivery."""
-
-    response_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
-
-
 class PartlyAcknowledgedError(RequestError):
     """Only some of the handles in a batch were acknowledged."""
 
@@ -291,10 +285,6 @@ class PopAckHandlers:
         self, command: Command, group: str, topic: str, change: LeaseChange
     ) -> Change:
         level = self._context.store.level
-        if change.is_release and level < Level.TOPIC_POLICIES:
-            raise ReleaseNotSupportedError(
-                "RELEASE_POPPED needs all replicas of the broker group to be upgraded"
-            )
         if not 0 <= change.invisible_ms <= INVISIBLE_MAX_MS:
             raise InvalidParameterError(
                 f"invalid invisibleTime {change.invisible_ms}: expected 0 to {INVISIBLE_MAX_MS} ms"

@@ -162,7 +162,7 @@ class PopDeadLetters:
     def _postpone(self, message_key: PoppedMessageKey, dead: DeadLetterCandidate) -> None:
         """Make a message that cannot be dead-lettered now invisible for `POSTPONE_MS`."""
         change = Change(*message_key[:3], dead.key, dead.offset, POSTPONE_MS, keeps_state=True)
-        now_ms, group_ms = self._context.clock.wall_ms(), self._context.group_clock.stamp_ms()
+        now_ms, group_ms = self._context.clock.wall_ms(), self._context.group_clock.now_ms()
         command = ChangeVisibility(now_ms, [change], group_ms)
         try:
             self._context.gate.check()

@@ -161,7 +161,7 @@ class LeaseBatcher:
         self._timer, self._timer_s = None, math.inf
         has_more = self._acks or self._changes or self._pops or self._lite_pops
         self._due_s = 0.0 if has_more or self._stock_ends or self._preparations else math.inf
-        now_ms, group_ms = context.clock.wall_ms(), context.group_clock.stamp_ms()
+        now_ms, group_ms = context.clock.wall_ms(), context.group_clock.now_ms()
         self._in_flight += 1  # a refusal must not end the round yet
         if changes:
             items = [each.item for each in changes]

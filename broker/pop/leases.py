@@ -28,7 +28,6 @@ from broker.access.permissions import SERVERS
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
 from broker.replicated.commands import encode_entry
-from broker.replicated.feature_levels import Level
 from broker.replicated.pop_commands import Change, ChangeVisibility
 from broker.replicated.pop_leases import (
     HOLDERS_PER_COMMAND_MAX,
@@ -210,8 +209,7 @@ class PopLeases(Service):
     ) -> None:
         """Fail a pop, and make its messages visible again without counting their delivery."""
         group, topic = request.group, request.topic.name
-        if self._context.store.level >= Level.TOPIC_POLICIES:
-            await self._make_visible(group, topic, messages, is_release=True)
+        await self._make_visible(group, topic, messages, is_release=True)
         request.connection.reply_error(request.command, error)
 
     async def _make_visible(
@@ -222,7 +220,7 @@ class PopLeases(Service):
             Change(group, topic, *each, _VISIBLE_AT_ONCE, is_release, keeps_state=not is_release)
             for each in messages
         ]
-        command = ChangeVisibility(context.clock.wall_ms(), changes, context.group_clock.stamp_ms())
+        command = ChangeVisibility(context.clock.wall_ms(), changes, context.group_clock.now_ms())
         try:
             context.gate.check()
             await context.raft.submit(encode_entry(command))
@@ -320,10 +318,10 @@ class PopLeases(Service):
         except DLedgerError as error:
             logger.debug("cannot extend a lease: peer=%s error=%s", connection.peer, error)
             return
-        if group_ms := context.group_clock.stamp_ms():  # else the time would count from the pop
-            holder, until_ms = holder_of(f"connection {connection.id}"), group_ms + watch.lease_ms
-            lease = Lease(holder, context.config.replica_id, until_ms, [*watch.runs])
-            self._propose(RenewLeases(watch.lease_ms, [lease], group_ms), _ignore)
+        group_ms = context.group_clock.now_ms()
+        holder, until_ms = holder_of(f"connection {connection.id}"), group_ms + watch.lease_ms
+        lease = Lease(holder, context.config.replica_id, until_ms, [*watch.runs])
+        self._propose(RenewLeases(watch.lease_ms, [lease], group_ms), _ignore)
 
     # --- reports of replicas --------------------------------------------------------------------
 
@@ -373,8 +371,6 @@ class PopLeases(Service):
 
     def _commands(self, report: ConsumerReport) -> list[RenewLeases | EndLeases]:
         store, now_ms = self._context.store, self._context.group_clock.now_ms()
-        if store.level < Level.USERS:
-            return []  # no renewal: messages are redelivered when their lease ends
         commands: list[RenewLeases | EndLeases] = []
         if report.living:
             until_ms = now_ms + SILENCE_MAX_MS
@@ -396,7 +392,7 @@ class PopLeases(Service):
 
     def _renewal(self, leases: list[Lease]) -> RenewLeases:
         longest_ms = int(self._context.config.timing.hold_max_s * 1000)
-        return RenewLeases(longest_ms, leases, self._context.group_clock.stamp_ms())
+        return RenewLeases(longest_ms, leases, self._context.group_clock.now_ms())
 
     def _propose(
         self, command: RenewLeases | EndLeases, callback: Callable[[DLedgerError | None], None]

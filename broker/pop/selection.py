@@ -21,7 +21,6 @@ from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
 from broker.messages.read_budget import READ_BYTES_MAX, ReadBudget
 from broker.pop.pending_pops import PendingPops
 from broker.replicated.attempts import EXTRA_ATTEMPTS_MAX, Phase
-from broker.replicated.feature_levels import Level
 from broker.replicated.pop_commands import Part, Pick
 from broker.replicated.pop_table import (
     SPAN_MAX,
@@ -57,11 +56,6 @@ Test = Callable[[int, int], bool]
 
 class State(Protocol):
     """The part of the state store that selection reads."""
-
-    @property
-    def level(self) -> int:
-        """The feature level of the broker group."""
-        ...
 
     @property
     def rows(self) -> RowReader:
@@ -231,7 +225,6 @@ class QueueView:
         An ordered pop must not follow `pending` selections.
         """
         self._state = state
-        self._is_new = state.level >= Level.USERS
         self._criteria = criteria
         self._topic = topic
         self._queue_id = queue_id
@@ -329,7 +322,7 @@ class QueueView:
             return Kind.ORDER
         visible = [key for until_ms, key in runs if until_ms <= now_ms or repeats]
         # A retry of the same attempt does not count as another delivery.
-        candidates: Iterable[_Candidate] = self._candidates(visible, repeats and self._is_new)
+        candidates: Iterable[_Candidate] = self._candidates(visible, repeats)
         if order:
             candidates = sorted(candidates, key=lambda candidate: candidate.offset)
         else:
@@ -350,15 +343,13 @@ class QueueView:
                 builder.dropped[key] = builder.dropped.get(key, 0) | bit
                 if builder.budget.charge(chosen.physical_offset, chosen.size_bytes):
                     return Kind.REDELIVERIES
-            elif self._can_join(builder.messages, chosen):
-                if not builder.put(chosen):
-                    return Kind.REDELIVERIES
+            elif builder.put(chosen):
                 builder.taken[key] = builder.taken.get(key, 0) | bit
                 choice.retry_count += run.phase == Phase.WAITING
                 choice.has_history |= bool(chosen.earlier or run.histories)
-            elif order:
-                return Kind.ORDER
-        return None if self._is_new or not builder.messages else Kind.REDELIVERIES
+            else:
+                return Kind.REDELIVERIES
+        return None
 
     def _leave(self, choice: Choice, key: RunKey, run: RunRow, message: SelectedMessage) -> bool:
         """Note and return whether a redelivery is left for dead-lettering or another consumer."""
@@ -375,13 +366,6 @@ class QueueView:
     def _is_retry(self) -> bool:
         attempt_id = self._criteria.attempt_id
         return bool(attempt_id) and self._row is not None and self._row.attempt_id == attempt_id
-
-    def _can_join(self, messages: list[SelectedMessage], chosen: SelectedMessage) -> bool:
-        """Return whether a message may be delivered together with those already selected.
-
-        Below `Level.USERS`, they must all have the same delivery count.
-        """
-        return self._is_new or not messages or messages[0].earlier == chosen.earlier
 
     def _candidates(self, keys: list[RunKey], is_repeated: bool) -> Iterator[_Candidate]:
         """Yield the unacked messages of the earlier pops named by `keys`, reading them lazily."""

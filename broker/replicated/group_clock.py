@@ -176,10 +176,7 @@ def _number(rows: RowReader | RowChanges, key: bytes) -> int | None:
 
 
 class GroupClock:
-    """A replica's reading of the broker group's replicated clock. Implements `RaftListener`.
-
-    Below `Level.GROUP_CLOCK`, it reads the wall clock.
-    """
+    """A replica's reading of the broker group's replicated clock. Implements `RaftListener`."""
 
     def __init__(
         self,
@@ -196,27 +193,16 @@ class GroupClock:
         self._read: tuple[int, float] | None = None
         store.rows.on_replaced(self._state_replaced)
 
-    @property
-    def runs(self) -> bool:
-        """Whether the broker group's feature level is high enough to use the replicated clock."""
-        return self._store.level >= Level.GROUP_CLOCK
-
     def now_ms(self) -> int:
         """Return the time on the broker group's clock.
 
         The value is meaningful only on the leader, once it has applied an entry of its own term.
         """
-        if not self.runs:
-            return self._clock.wall_ms()
         if self._read is None:
             stored = clock_ms(self._store.rows)
             stored = self._newest_stamp() if stored is None else stored
             self._set_reading(self._clock.wall_ms() if stored is None else stored)
         return self._extrapolated()
-
-    def stamp_ms(self) -> int:
-        """Return the time to put in commands, or 0 if the broker group's clock is not in use."""
-        return self.now_ms() if self.runs else 0
 
     def skip_to(self, now_ms: int) -> None:
         """Move the leader's reading forward to `now_ms`. For tests that skip time."""
@@ -234,7 +220,9 @@ class GroupClock:
         """
         self._serves = True
         stored = clock_ms(self._store.rows)
-        if stored is not None:
+        if stored is None:
+            self._read = None  # a follower's reading may date from before the newest message
+        else:
             seen = stored if self._read is None else self._extrapolated()
             self._set_reading(max(stored, min(seen, stored + EXTRAPOLATION_MAX_MS)))
 

@@ -185,12 +185,7 @@ class DeduplicatedSends:
         fail: Callable[[DLedgerError], None],
         others: Sequence[bytes] = (),
     ) -> None:
-        """Find the duplicates among the messages, and the digests in `others`. See `Lookup`.
-
-        Raises:
-            MessageRejectedError: The broker group's feature level is too low.
-        """
-        self._admission.check_level()
+        """Find the duplicates among the messages, and the digests in `others`. See `Lookup`."""
         digests = [*others]
         for send in sends:
             digests += send.digests

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from broker.context import BrokerContext
 from broker.messages.expiry import HAS_MESSAGE_TTL, may_expire
-from broker.replicated.feature_levels import Level
 from broker.topics.automatic_attributes import encode_with_attribute
-from dledger.codes import TTL_PROPERTY
-from dledger.errors import MessageRejectedError
 from dledger.model import TopicConfig
 
 
@@ -22,7 +19,6 @@ class TtlTopics:
         """Mark a topic. Call before appending the message, so that the mark precedes it in the log.
 
         Raises:
-            MessageRejectedError: Some replica would ignore the TTL.
             TopicChangingError: The topic is being changed.
             DLedgerError: As for `RaftNode.propose`.
         """
@@ -31,11 +27,6 @@ class TtlTopics:
             return
         if not may_expire(topic):
             return
-        if context.store.level < Level.TOPIC_POLICIES:
-            raise MessageRejectedError(
-                f"property {TTL_PROPERTY} requires feature level {Level.TOPIC_POLICIES:d}, but the "
-                f"broker group is at level {context.store.level}: upgrade all its replicas first"
-            )
         command = encode_with_attribute(context, topic, HAS_MESSAGE_TTL, "true")
         context.raft.propose(command, lambda _result, _error: self._in_flight.discard(topic_id))
         self._in_flight.add(topic_id)

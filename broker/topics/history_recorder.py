@@ -17,7 +17,6 @@ from broker.filters.group_filter import EVERYTHING, normal_filter, widest
 from broker.filters.tags import is_sql
 from broker.messages.retention_policy import policy_of
 from broker.replicated.commands import encode_entry
-from broker.replicated.feature_levels import Level
 from broker.replicated.history_table import history_of
 from broker.replicated.offset_resets import ResetOffsets
 from broker.runtime.consumer_activity import GroupQueue, Period
@@ -66,15 +65,10 @@ def filtering(topic: TopicConfig, expression_type: str, expression: str) -> Mann
 
 
 class HistoryRecorder:
-    """Proposer of history events. It records nothing below `Level.TOPIC_POLICIES`."""
+    """Proposer of history events."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
-
-    @property
-    def is_enabled(self) -> bool:
-        """Whether all replicas of the broker group can store histories."""
-        return self._context.store.level >= Level.TOPIC_POLICIES
 
     def manner_of_commit(self, group: str, topic: TopicConfig, *, by_member: bool) -> Manner:
         """Return what an offset commit proves, according to the group's heartbeats."""
@@ -139,7 +133,7 @@ class HistoryRecorder:
         period, term = context.activity.period(queue), context.raft.term
         if first is not None or (period is not None and period.term != term):
             period = None
-        if (period is not None and period.manner == manner) or not self.is_enabled:
+        if period is not None and period.manner == manner:
             return
         now_ms = context.clock.wall_ms()
         if period is None or not 0 <= now_ms - period.counted_ms < CHANGES_WINDOW_MS:
@@ -169,7 +163,7 @@ class HistoryRecorder:
                 for queue_id, _ in events:
                     self._context.activity.period_ended(GroupQueue(group, topic, queue_id))
 
-        if self.is_enabled and not system_topics.is_system_group(group):
+        if not system_topics.is_system_group(group):
             self._context.gate.check()
             self._context.raft.propose(
                 encode_entry(ResetOffsets(group, topic, [], [*events])), done

@@ -160,7 +160,7 @@ class TaskQueues:
                 queue: done for queue, done in self._inspected.items() if queue in store.queues
             }
             for name in store.topics:
-                if not context.raft.is_serving or store.level < Level.TOPIC_POLICIES:
+                if not context.raft.is_serving:
                     return
                 if (topic := store.topic(name)) is not None and self._may_hold_tasks(topic):
                     with skip_topic_on_error(context, TASK, name):

@@ -459,7 +459,7 @@ class TopicHandlers:
             filter_type=header.filter_type,
             attributes=attributes,
         )
-        check_parent(existing, config, self._context.store.level)
+        check_parent(existing, config)
         if existing is not None:
             check_change(existing, config, log_limits(self._context.config.store))
         return config

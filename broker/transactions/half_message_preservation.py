@@ -14,7 +14,6 @@ from collections.abc import AsyncIterator
 
 from broker.context import BrokerContext
 from broker.replicated.commands import encode_entry
-from broker.replicated.feature_levels import Level
 from broker.replicated.transaction_table import (
     COPY_AMPLIFICATION,
     HalfRow,
@@ -104,7 +103,7 @@ async def preserve_half_messages(context: BrokerContext, physical_offset: int) -
 
 async def _copy(context: BrokerContext, messages: list[tuple[int, bytes]], size_bytes: int) -> bool:
     # The messages take space in the log and in the state.
-    if context.store.level < Level.USERS or 2 * size_bytes > context.gate.room_bytes:
+    if 2 * size_bytes > context.gate.room_bytes:
         return False
     try:
         await context.raft.submit(encode_entry(KeepHalfMessages(messages)))

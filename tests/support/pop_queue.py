@@ -5,7 +5,6 @@ from struct import Struct
 from broker.messages.read_budget import ReadBudget
 from broker.pop.selection import PopCriteria, QueueView
 from broker.replicated.commands import encode_put_topic
-from broker.replicated.feature_levels import NEWEST
 from broker.replicated.pop_commands import PopMessages
 from broker.replicated.pop_table import RunKey
 from dledger.model import TopicConfig
@@ -19,16 +18,12 @@ class PopQueue:
 
     group = "g"
 
-    def __init__(self, path, count, *, offset_min=0, size=100, level=NEWEST):
-        self.machine = Machine(path, level)
+    def __init__(self, path, count, *, offset_min=0, size=100):
+        self.machine = Machine(path)
         (self.topic,) = self.machine.apply(encode_put_topic(TopicConfig(name="t")))
         self.bounds = (offset_min, count)
         self.size = size
         self.read_max = 0
-
-    @property
-    def level(self):
-        return self.machine.store.level
 
     @property
     def rows(self):

@@ -1302,7 +1302,7 @@ def test_a_clone_of_a_deleted_group_takes_over_its_offsets(scene):
     assert any(scene.admin.committed("new-name", queue) for queue in scene.admin.queues("renamed"))
 
 
-def test_a_broker_group_that_is_too_old_to_keep_topics_holds_only_kept_ones(scene, monkeypatch):
+def test_a_broker_group_that_is_too_old_to_report_counts_as_silent(scene, monkeypatch):
     others = sys.modules[f"{server_loader.__name__}.broker.other_groups"]
 
     async def too_old(*_arguments, **_more):
@@ -1316,4 +1316,4 @@ def test_a_broker_group_that_is_too_old_to_keep_topics_holds_only_kept_ones(scen
     scene.create("held", keep_until_consumed=True)
     scene.cluster.create_topic("unmarked", queue_count=1, groups=["broker-a"])
     monkeypatch.setattr(others.OtherGroups, "call", too_old)
-    assert {"held", "unmarked"} & scene.on_loop("broker-a", held) == {"held"}
+    assert {"held", "unmarked"} & scene.on_loop("broker-a", held) == {"held", "unmarked"}

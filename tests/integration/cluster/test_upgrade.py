@@ -302,7 +302,7 @@ def test_old_data_reaches_the_newest_level_once_a_lost_replica_is_removed(
     for name in (A, B):
         cluster.start_one(name)
     wait_until(lambda: level_of(cluster, A) == OLDEST_SERVED)
-    dledger("broker-group", "remove-replica", "broker-a", C, "--yes", "-n", cluster.nameserver)
+    dledger("broker-group", "remove-replica", "broker-a", C, "--nameserver", cluster.nameserver)
     wait_until(lambda: level_of(cluster, A) == NEWEST)
     features.check()
 

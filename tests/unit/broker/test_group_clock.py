@@ -133,13 +133,3 @@ def test_a_long_time_without_a_leader_is_capped(machine: Machine) -> None:
     wall.advance(3 * 86_400)  # two of three machines are down
     follower.on_serving(2)
     assert follower.now_ms() == 180_000
-
-
-def test_the_wall_clock_is_used_below_the_required_feature_level(tmp_path: Path) -> None:
-    machine = Machine(tmp_path, Level.USERS)
-    wall = ManualClock(wall_ms=1000)
-    clock = GroupClock(machine.store, wall)
-    clock.on_serving(1)
-    wall._wall_ms = 9000
-    assert (clock.runs, clock.now_ms()) == (False, 9000)
-    machine.store.close()

@@ -47,7 +47,7 @@ def batcher(raft: Raft, pending: PendingChanges | None = None, level: int = NEWE
         raft=raft,
         gate=SimpleNamespace(check=lambda: None),
         clock=SimpleNamespace(wall_ms=lambda: 5),
-        group_clock=SimpleNamespace(stamp_ms=lambda: 7, now_ms=lambda: 7),
+        group_clock=SimpleNamespace(now_ms=lambda: 7),
         store=SimpleNamespace(level=level),
         scheduler=SimpleNamespace(charge=lambda _units: None),
         jobs=SimpleNamespace(finished=lambda *_: None),

@@ -38,7 +38,7 @@ class ScriptedDeadLetters(PopDeadLetters):
             gate=gate,
             clock=ManualClock(),
             tasks=SimpleNamespace(health=TaskHealth()),
-            group_clock=SimpleNamespace(stamp_ms=lambda: 1),
+            group_clock=SimpleNamespace(now_ms=lambda: 1),
         )
         catalog: Any = SimpleNamespace(ensure_topic=lambda _config, made: made(object(), None))
         self.kept = PendingChanges(self.raft, self.log)

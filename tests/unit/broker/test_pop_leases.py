@@ -17,7 +17,6 @@ from broker.pop.leases import (
     PopLeases,
 )
 from broker.replicated.commands import encode_put_topic
-from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.pop_commands import Part, PopMessages
 from broker.replicated.pop_leases import LeasedRun, all_leases
@@ -32,23 +31,23 @@ from tests.support.virtual_loop import LoopClock, run_virtual
 class Leader:
     """A leader that applies its entries immediately and has one unacked message."""
 
-    def __init__(self, path: Path, level: int) -> None:
-        self.machine = Machine(path, level)
+    def __init__(self, path: Path) -> None:
+        self.machine = Machine(path)
         self.machine.apply(encode_put_topic(TopicConfig(name="t")))
         self.clock = LoopClock(asyncio.get_running_loop())  # type: ignore[arg-type]
+        self.group_clock = GroupClock(self.machine.store, self.clock)
         part = Part("t", 0, -1, -1, 0, 1, 0, b"\1")
         pop = PopMessages("g", self.clock.wall_ms(), 60_000, "", [part])
         (popped,) = self.machine.apply(pop)
         self.run = LeasedRun("g", "t", 0, RunKey(0, popped.pop_ms))
         self.shown: list[str] = []
-        self.proposed = 0
         self.holds = self.new_replica()
 
     def new_replica(self) -> PopLeases:
         context: Any = SimpleNamespace(
             store=self.machine.store,
             clock=self.clock,
-            group_clock=GroupClock(self.machine.store, self.clock),
+            group_clock=self.group_clock,
             tasks=SimpleNamespace(health=TaskHealth()),
             gate=SimpleNamespace(check=lambda: None),
             raft=SimpleNamespace(propose=self._propose, is_serving=True),
@@ -59,7 +58,6 @@ class Leader:
         )
 
     def _propose(self, command: bytes, callback: Callable[[object, None], None]) -> None:
-        self.proposed += 1
         (result,) = self.machine.apply(command)
         callback(result, None)
 
@@ -77,9 +75,9 @@ class Leader:
         return until_ms - self.clock.wall_ms()
 
 
-def play(path: Path, scenario: Callable[[Leader], Coroutine[Any, Any, None]], level: int) -> None:
+def play(path: Path, scenario: Callable[[Leader], Coroutine[Any, Any, None]]) -> None:
     async def run() -> None:
-        leader = Leader(path, level)
+        leader = Leader(path)
         await scenario(leader)
         leader.holds.close()
         leader.machine.store.close()
@@ -100,7 +98,7 @@ def test_a_silent_consumer_loses_its_leases(tmp_path: Path) -> None:
         assert leader.visible_in_ms() <= 0
         assert all_leases(leader.machine.store.rows) == []
 
-    play(tmp_path, scenario, Level.USERS)
+    play(tmp_path, scenario)
 
 
 def test_a_consumer_that_moves_to_another_replica_keeps_its_leases(tmp_path: Path) -> None:
@@ -112,7 +110,7 @@ def test_a_consumer_that_moves_to_another_replica_keeps_its_leases(tmp_path: Pat
         leader.take(gone=[DisconnectedConsumer("a", is_certain=True)])
         assert leader.shown == ["t"]
 
-    play(tmp_path, scenario, Level.USERS)
+    play(tmp_path, scenario)
 
 
 def test_a_consumer_gets_a_grace_period_after_a_leaderless_interval(tmp_path: Path) -> None:
@@ -131,15 +129,4 @@ def test_a_consumer_gets_a_grace_period_after_a_leaderless_interval(tmp_path: Pa
         await asyncio.sleep(GRACE_MS / 1000 / 2)
         assert leader.shown == ["t"]
 
-    play(tmp_path, scenario, Level.USERS)
-
-
-def test_leases_are_not_renewed_at_the_first_release_level(
-    tmp_path: Path,
-) -> None:
-    async def scenario(leader: Leader) -> None:
-        leader.take(living=[LiveConsumer("a", [leader.run])], returned=[leader.run])
-        assert leader.proposed == 0, "the older one would not know what it means"
-        assert leader.visible_in_ms() == 60_000
-
-    play(tmp_path, scenario, Level.BASE)
+    play(tmp_path, scenario)

@@ -41,19 +41,6 @@ def test_redeliveries_come_before_new_messages(tmp_path):
     assert earlier(state.choose(300)) == [3, 3, 2, 2, 1, 1, 1, 0, 0, 0]
 
 
-def test_at_level_0_a_pop_does_not_mix_delivery_counts(tmp_path):
-    state = State(tmp_path, 10, level=0)
-    state.pop(count_max=2)
-    state.pop(now_ms=50, count_max=2)
-    assert offsets(state.choose(100)) == [0, 1]
-    again, _ = state.pop(150)
-    assert offsets(again) == [0, 1, 2, 3]
-    later, _ = state.pop(150, count_max=4)
-    assert offsets(later) == [4, 5, 6, 7]
-    mixed = state.choose(260)
-    assert len(set(earlier(mixed))) == 1 and earlier(mixed)[0] in (1, 2)
-
-
 def test_a_redelivery_far_behind_the_cursor_is_delivered_alone(tmp_path):
     state = State(tmp_path, 5000)
     state.pop(count_max=1)
@@ -111,13 +98,6 @@ def test_an_ordered_pop_blocks_the_queue_except_for_the_same_attempt(tmp_path):
         assert offsets(again) == [2] and earlier(again) == [1], "an attempt counts once"
     again, _ = state.pop(250, order=True, attempt_id="b", count_max=2)
     assert offsets(again) == [2, 3] and earlier(again) == [2, 0]
-
-
-def test_at_level_0_a_retried_attempt_counts_as_a_delivery(tmp_path):
-    state = State(tmp_path, 10, level=0)
-    state.pop(order=True, attempt_id="a", count_max=1)
-    again, _ = state.pop(50, order=True, attempt_id="a")
-    assert offsets(again) == [0] and earlier(again) == [1]
 
 
 def test_a_filtered_redelivery_does_not_block_an_ordered_queue(tmp_path):

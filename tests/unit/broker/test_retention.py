@@ -259,7 +259,6 @@ class Leader:
         self.clock = ManualClock()
         self.group_clock = GroupClock(self.store, self.clock)
         self.submitted: list[Any] = []
-        self.peer_clocks_ms: list[int] = []  # wall clocks of the other replicas
         self.is_serving = True
         self.full_replicas: list[str] = []
         self.is_log_full = False
@@ -290,14 +289,10 @@ class Leader:
             self.snapshotter,
             maintenance,
             DiskBudget(context, stores, SimulatedFileSystem(), self.disk_report),
-            self.wall_clocks,
         )
 
     async def disk_report(self, _peer: str) -> None:
         return None
-
-    async def wall_clocks(self, _peers: object) -> list[int]:
-        return self.peer_clocks_ms
 
     def peer_progress(self) -> dict[str, dict[str, int]]:
         return {"b": follower(self.log.last_index)}
@@ -344,20 +339,11 @@ def test_delayed_messages_age_from_their_delivery(leader: Leader) -> None:
     now = leader.clock.wall_ms()
     leader.append(messages(now - 80 * HOUR))
     leader.append(deliver_prefix([bytes(16)]) + messages(now - HOUR))
-    leader.append(b"\x01")
-    assert leader.log.segments()
-    assert not leader.run_once()
-    leader.clock.advance(72 * HOUR / 1000)
-    assert leader.run_once()
-
-
-def test_one_wrong_clock_does_not_expire_messages(leader: Leader) -> None:
-    now = leader.clock.wall_ms()
     for _ in range(3):
-        leader.append(messages(now - 80 * HOUR))
-    leader.peer_clocks_ms = [now - 79 * HOUR, now - 1000]
+        leader.append(messages(now))
+    leader.raise_level()
     assert not leader.run_once()
-    leader.peer_clocks_ms = [now - 1000]
+    leader.clock.advance(71.5 * HOUR / 1000)
     assert leader.run_once()
 
 
@@ -438,7 +424,10 @@ def test_a_timestamp_from_a_slow_clock_does_not_age_a_segment() -> None:
 
 def test_a_segment_that_a_follower_needs_is_not_released(leader: Leader) -> None:
     for _ in range(3):
-        leader.append(messages(leader.clock.wall_ms() - 80 * HOUR))
+        leader.append(messages(leader.clock.wall_ms()))
+    leader.raise_level()
+    assert not leader.run_once()
+    leader.clock.advance(80 * HOUR / 1000)
     leader.peer_progress = lambda: {"b": follower(2)}
     assert not leader.run_once()
     leader.peer_progress = lambda: {"b": follower(3)}
