@@ -97,6 +97,7 @@ class Kind(StrEnum):
     LOST_SITE = "lost-site"
     LOST_MESSAGES = "lost-messages"
     DOUBTED_OFFSETS = "doubted-offsets"
+    DELETION_PAUSED = "deletion-paused"
     STANDBY = "standby"
     SITES = "sites"
     SETTINGS = "settings"
@@ -335,6 +336,10 @@ CATALOG: Final[Mapping[str, Advice]] = {
     Kind.DOUBTED_OFFSETS: Advice(
         "operations/upgrade.md#feature-levels",
         "complete the upgrade, or remove the replicas that cannot be upgraded",
+    ),
+    Kind.DELETION_PAUSED: Advice(
+        "operations/upgrade.md#feature-levels",
+        "upgrade or start the other replicas, and rebuild or remove any that is lost",
     ),
     Kind.STANDBY: Advice(
         "operations/monitoring.md#watch-the-standbys",

@@ -7,7 +7,8 @@ gathers the facts that this state may lack, and lowers the new minimum offsets a
 * Another broker group may keep the topic longer, or know further consumer groups (`peer_groups`).
 * The offsets in a parent of lite topics may date from before it was kept (`lite.sweeper`).
 
-If a fact cannot be established, the topic concerned loses nothing in this pass.
+If a fact cannot be established, the topic concerned loses nothing in this pass. That includes the
+consumer groups of all kept topics, until an upgrade has created their table (`topic_groups`).
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from broker.admin.peer_groups import Heard, PeerGroups
-from broker.admin.peer_reports import may_span
 from broker.context import BrokerContext
 from broker.disk.queue_trimmer import Minimums
 from broker.lite.sweeper import LiteSweeper
 from broker.messages.retention_policy import policy_of
 from broker.replicated.lite_table import QUEUE_ID
+from broker.replicated.topic_groups import has_group_table
 from broker.runtime.time_slices import paced
 from broker.topics.automatic_attributes import is_undecided
-from broker.topics.consumption import Consumption
+from broker.topics.consumption import Consumption, paused_topics, waits_for_any_group
 from broker.topics.task_queues import TaskQueues, skip_topic_on_error
 from dledger.model import TopicConfig
 from store.state.index_buffer import Queue
@@ -95,12 +96,11 @@ class DeletionGuard:
         return True
 
     def held_topics(self) -> Collection[str]:
-        """Return the topics that lose no messages until another broker group responds."""
-        return self._peers.unknown
+        """Return the topics that lose no messages until a broker group responds or is upgraded."""
+        return {*self._peers.unknown, *paused_topics(self._context.store)}
 
     def _needs_review(self, topic: TopicConfig) -> bool:
-        is_kept = policy_of(topic).keep_until_consumed and (may_span(topic) or topic.is_lite)
-        return is_kept or is_undecided(self._context, topic)
+        return waits_for_any_group(topic) or is_undecided(self._context, topic)
 
     async def _inspect(self, wanted: dict[int, dict[int, range]]) -> None:
         """Look for tasks among the messages that are about to be deleted."""
@@ -137,6 +137,8 @@ class DeletionGuard:
         self, topic: TopicConfig, queues: dict[int, range], heard: Heard, consumption: Consumption
     ) -> dict[Queue, int]:
         """Return the offsets up to which every known group has consumed a kept topic."""
+        if self._task_queues.has_skipped_workers or not has_group_table(self._context.store):
+            return {}
         if topic.is_lite and not await self._sweeper.is_covered(topic.topic_id):
             return {}
         limits = {}

@@ -3,7 +3,7 @@
 A consumer group may never have reached this broker group: the topic came here while the group was
 offline, or the group started while this broker group was down. So the leader asks all others,
 periodically and before it deletes messages, and stores their answers in `topic_groups`. Below the
-feature level of that table, it stores them as consumer offsets.
+feature level of that table it stores no groups, and no kept message is deleted.
 
 A topic that has no `keep.until.consumed` attribute here is kept if another broker group keeps it.
 Likewise, it adopts the attributes that keep more than their defaults, such as a long retention.
@@ -41,6 +41,7 @@ from broker.other_groups import OtherGroups
 from broker.replicated import topic_groups
 from broker.replicated.bindings import changed
 from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level, LevelTooLowError
 from broker.replicated.topic_groups import has_group_table
 from broker.runtime.time_slices import paced
 from broker.system_topics import dead_letter_topic_config
@@ -51,11 +52,8 @@ from broker.topics.automatic_attributes import (
     keep_until_consumed,
 )
 from broker.topics.catalog import Catalog, await_created
-from broker.topics.consumption import awaited_groups
-from broker.topics.initial_offsets import commit_oldest_offsets
 from broker.topics.provisional_exchanges import is_provisional
 from broker.topics.queue_changes import TopicChanges
-from broker.topics.subscribers import store_interim
 from broker.topics.topic_owners import TopicOwners
 from dledger.attributes import RETENTION_MS
 from dledger.codes import DEAD_LETTER_PREFIX, EXCHANGE_AWAITS
@@ -157,6 +155,8 @@ class PeerGroups:
         Durability: committed on a majority before the response.
         """
         context, source = self._context, decode_body(command.body, str)
+        if not has_group_table(context.store):
+            raise LevelTooLowError("adopting groups", Level.DATA_IN_LOG, context.store.level)
         async with self._asking:
             await context.raft.read_barrier()
             topics = filter(may_span, context.store.topics.values())  # any may become kept later
@@ -373,7 +373,8 @@ class PeerGroups:
         creates_now: bool = False,
     ) -> None:
         context, store = self._context, self._context.store
-        await self._store_subscribers(source, report.subscribers)
+        if has_table := has_group_table(store):
+            await self._store_subscribers(source, report.subscribers)
         for number, (name, found) in enumerate(report.topics.items(), 1):
             attributes = {} if self._topics.is_being_reset(name) else self._to_adopt(name, found)
             is_protected = attributes or found.groups
@@ -389,7 +390,7 @@ class PeerGroups:
                     self._catalog.ensure_topic_soon(config)
             await adopt_attributes(context, name, attributes, source)
             topic = store.topic(name)
-            if topic is not None and (found.is_kept or name in wanted):
+            if has_table and topic is not None and (found.is_kept or name in wanted):
                 await self._store_groups(source, topic, report)
             if topic is not None and found.is_kept and is_undecided(context, topic):
                 await keep_until_consumed(context, topic, f"broker group {source} keeps it")
@@ -440,9 +441,6 @@ class PeerGroups:
                 await self._change_groups(source, config, set(groups) - known, set())
             else:
                 pairs += [(topic, group) for group in groups if group not in known]
-        if not has_group_table(self._context.store):
-            await store_interim(self._context, self._catalog, [(*pair, 0) for pair in pairs])
-            return
         for at in range(0, len(pairs), PAIRS_PER_COMMAND):
             change = topic_groups.ChangeTopicGroups(pairs[at : at + PAIRS_PER_COMMAND], [], source)
             await self._context.raft.submit(encode_entry(change))
@@ -454,13 +452,6 @@ class PeerGroups:
     async def _change_groups(
         self, source: str, topic: TopicConfig, new: set[str], gone: set[str]
     ) -> None:
-        if not has_group_table(self._context.store):
-            # Offsets stand in for rows. A group that is known here chooses its own start.
-            offset_of = self._context.store.consumer_offset
-            if new := {group for group in new if offset_of(group, topic.name, 0) is None}:
-                new -= awaited_groups(self._context, topic.name)
-                await commit_oldest_offsets(self._context, topic, new)
-            return
         added = [(topic.name, group) for group in sorted(new)]
         removed = [(topic.name, group) for group in sorted(gone)]
         step = max(1, min(PAIRS_PER_COMMAND, OFFSETS_PER_COMMAND // (topic.read_queue_count or 1)))

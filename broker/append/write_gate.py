@@ -49,7 +49,8 @@ class WriteGate:
         uncounted_bytes: What does not count toward `store.retention_bytes`. Set by retention.
         copied_bytes: The size of the copies that were admitted since `kept` was measured.
         owed_row_bytes: The space that the future rows of each parent of lite topics will take.
-        held_topics: The topics that count as such messages until another broker group responds.
+        held_topics: The topics that count as such messages until a broker group responds or is
+            upgraded.
         owed_half_bytes: An upper bound of the space that open transactions may still need.
     """
 

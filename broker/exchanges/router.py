@@ -290,7 +290,7 @@ class ExchangeRouter(Service):
         """Report tasks without `TASK_PROPERTY`, which the queue of the exchange's name may need."""
         context = self._context
         sample = until_deadline(messages, context.clock)  # retention inspects the others
-        if may_lack_workers(context.store, source) and any(
+        if may_lack_workers(source) and any(
             has_task_body(decode_stored(bytes(stored), decompress=False))
             for stored in (context.log.read(m.physical_offset, m.size_bytes) for m in sample)
         ):

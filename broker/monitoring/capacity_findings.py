@@ -20,10 +20,11 @@ from broker.messages.retention_policy import policy_of
 from broker.monitoring.disk_usage import find_pin
 from broker.monitoring.finding_texts import amount_of, describe_pin, some_topics
 from broker.monitoring.viewer import Viewer
+from broker.replicated import feature_levels
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.time_slices import paced
 from broker.system_topics import is_system_group
-from broker.topics.consumption import Consumption
+from broker.topics.consumption import Consumption, paused_topics
 from dledger.codes import DEAD_LETTER_PREFIX, GROUP_TOPIC_PREFIXES
 from dledger.errors import DiskFullError
 from dledger.findings import WARNING_SHARE, Finding, Kind, Level, unknown
@@ -86,6 +87,14 @@ class CapacityFindings:
         elif context.fence.refuses_sends and viewer.sees_all:  # producers no longer use it
             text = "the broker group is retired, so it refuses all sends"
             found.append(Finding(kind=Kind.FENCED, level=Level.WARNING, text=text))
+        if any(map(viewer.sees_topic, paused_topics(context.store))):
+            levels, needed = context.raft.levels, feature_levels.Level.DATA_IN_LOG
+            older = ", ".join(name for name in levels if levels[name] < needed)
+            text = (
+                "topics that are kept until consumed also keep their consumed messages until "
+                f"feature level {needed:d}, which waits for {older or 'the leader'}"
+            )
+            found.append(Finding(kind=Kind.DELETION_PAUSED, level=Level.WARNING, text=text))
         pending_bytes = max(context.raft.pending_bytes, context.appender.pending_bytes)
         limit = context.config.limits.pending_bytes_max
         if pending_bytes >= WARNING_SHARE * limit:

@@ -26,8 +26,6 @@ class AppliedEffects:
             ID).
         topics: Names of the topics created, changed or deleted.
         groups: Names of the consumer groups created, changed or deleted.
-        erased_subscriptions: By consumer group, the `interim_subscriptions` that an older leader
-            dropped when it replaced the group's attributes.
         offsets_stored: Number of consumer offsets stored.
         runs: Topic ID, queue ID and new maximum offset of each queue that the latest entry wrote.
         locations: Packed key and ConsumeQueue units of each queue that the latest entry wrote.
@@ -61,7 +59,6 @@ class AppliedEffects:
     queues: dict[tuple[int, int], int] = field(default_factory=dict)
     topics: list[str] = field(default_factory=list)
     groups: list[str] = field(default_factory=list)
-    erased_subscriptions: dict[str, dict[str, int]] = field(default_factory=dict)
     offsets_stored: int = 0
     checkpoint: tuple[int, bytes] | None = None
     runs: list[tuple[int, int, int | None]] = field(default_factory=list)

@@ -1,13 +1,11 @@
-"""Subscriptions that are replicated before the table of `topic_groups` exists. No I/O.
+"""The subscriptions that a leader of version 0.3 stored at feature level 3. No I/O.
 
-A consumer group may have no offsets in a topic, for example because the topic is missing. Such a
-subscription is stored in an attribute of the group's record, which older replicas keep without
-interpreting it. Clients neither see nor set the attribute. `topic_groups` moves it into the table.
+They are in an attribute of the consumer group's record, which clients neither see nor set. This
+version adds none. `topic_groups` moves them into its table when the level is raised.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from typing import Annotated, Final
 
 import msgspec
@@ -28,11 +26,6 @@ def subscriptions_of(group: GroupConfig | None) -> dict[str, int]:
         return _decode(group.attributes[ATTRIBUTE])
     except msgspec.DecodeError:  # an older leader lets users set any attribute
         return {}
-
-
-def all_subscriptions(groups: Iterable[GroupConfig]) -> Iterator[tuple[str, str]]:
-    """Yield the topic and the consumer group of each subscription in these records."""
-    return ((topic, group.name) for group in groups for topic in subscriptions_of(group))
 
 
 def with_subscriptions(group: GroupConfig, subscriptions: dict[str, int]) -> GroupConfig:

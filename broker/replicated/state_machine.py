@@ -52,7 +52,6 @@ from broker.replicated.commands import decode_entry
 from broker.replicated.digest import after_entry, after_messages
 from broker.replicated.feature_levels import Level, check_level
 from broker.replicated.group_clock import advance_clock, clock_ms
-from broker.replicated.interim_subscriptions import subscriptions_of
 from broker.replicated.messages_command import decode_messages
 from broker.replicated.metadata_commands import (
     CheckDigest,
@@ -488,8 +487,6 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             group = batch.group(config.name)
             if group is None or not only_create:
                 effects.groups.append(config.name)
-                if (erased := subscriptions_of(group)) and not subscriptions_of(config):
-                    effects.erased_subscriptions.setdefault(config.name, {}).update(erased)
                 group = topic_groups.put_group(batch, config)
             return group
         case DeleteGroup(name, delete_offsets):
@@ -587,5 +584,4 @@ def _delete_group(
     existed = batch.delete_group(name, delete_offsets=delete_offsets)
     if existed:
         effects.groups.append(name)
-        effects.erased_subscriptions.pop(name, None)
     return existed

@@ -28,6 +28,7 @@ from broker.context import BrokerContext
 from broker.messages.envelopes import find_reached_queue
 from broker.messages.lite_rules import subscribers_advice
 from broker.messages.retention_policy import RetentionPolicy, policy_of
+from broker.replicated.topic_groups import has_group_table
 from broker.send.encoding import Origin
 from broker.send.unacknowledged import Survey
 from broker.task_health import FATAL_ERRORS
@@ -165,7 +166,9 @@ class BacklogLimits:
             if is_measured:
                 self._measure_owed_rows(topic, 0)  # a refused send owes nothing
             cause = _NO_ROOM + gate.largest_kept_clause(topic.name)
-            if topic.name in gate.held_topics:
+            if not has_group_table(self._context.store):
+                cause += ", as must consumed ones until all replicas are upgraded"
+            elif topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
             raise DiskFullError(self._refusal(topic, cause)).because(Refusal.BACKLOG_FULL)
         if gate.kept_and_owed.is_full:

@@ -2,9 +2,9 @@
 
 The groups are those in `broker.replicated.topic_groups`, whether online or not. A group that has
 just subscribed counts while its row is on the way. Below the feature level of that table, every
-group with offsets in the topic or an interim subscription counts. A retry topic also waits for its
-own group, and a dead-letter topic for the replay. Broadcasting groups never count: their offsets
-are unknown. Neither do the tools' groups.
+group with offsets in the topic counts. A retry topic also waits for its own group, and a
+dead-letter topic for the replay. Broadcasting groups never count: their offsets are unknown.
+Neither do the tools' groups.
 
 The committed offset is enough for every kind of consumer: pull and push consumers commit their
 lowest unacknowledged offset, and popping stores a lower bound of the in-flight offsets.
@@ -24,10 +24,9 @@ from broker.append.kept_share import FAILURE_HOLDERS
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.replicated import bindings, topic_groups
-from broker.replicated.interim_subscriptions import all_subscriptions
 from broker.replicated.topic_groups import has_group_table
 from broker.runtime.consumer_activity import GroupQueue
-from dledger.codes import REPLAY_GROUP
+from dledger.codes import REPLAY_GROUP, RETRY_PREFIX
 from dledger.errors import DiskFullError
 from dledger.model import TopicConfig
 from store.state import keys
@@ -59,8 +58,6 @@ def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
     groups.update(context.unrecorded_subscriptions.get(topic, ()))
     if not has_group_table(store):
         groups.update(store.groups_in(topic))
-        interim = all_subscriptions(store.groups.values())
-        groups.update(group for name, group in interim if name == topic)
     return _of_users(groups)
 
 
@@ -70,6 +67,17 @@ def groups_for_copy(context: BrokerContext, topic: str) -> set[str]:
     if (config := store.topic(topic)) is not None:
         groups -= bindings.unbound_queues(store.rows, config.topic_id)
     return groups
+
+
+def waits_for_any_group(topic: TopicConfig) -> bool:
+    """Return whether a topic keeps its messages for every consumer group that subscribes."""
+    return policy_of(topic).keep_until_consumed and not topic.name.startswith(RETRY_PREFIX)
+
+
+def paused_topics(store: StateStore) -> list[str]:
+    """Return the topics that keep even consumed messages, because the table is still missing."""
+    topics = () if has_group_table(store) else store.topics.values()
+    return [topic.name for topic in topics if waits_for_any_group(topic)]
 
 
 def implicit_groups(topic: str) -> set[str]:
@@ -171,10 +179,6 @@ class Consumption:
                 groups[topic].add(group)
             if number % GROUPS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
-        for topic, group in all_subscriptions(
-            () if has_group_table(store) else store.groups.values()
-        ):
-            groups[topic].add(group)
         for topic, unrecorded in context.unrecorded_subscriptions.items():
             groups[topic] |= unrecorded
         for group, topic in context.clients.shared_subscriptions():

@@ -80,17 +80,3 @@ def encode_initial_offsets(
     ]
     step = OFFSETS_PER_COMMAND_MAX
     return [encode_commit_offsets(offsets[at : at + step]) for at in range(0, len(offsets), step)]
-
-
-async def commit_oldest_offsets(
-    context: BrokerContext, topic: TopicConfig, groups: Iterable[str]
-) -> None:
-    """Start consumer groups at the oldest message of each queue in which they have no offset.
-
-    Raises:
-        DLedgerError: As for `RaftNode.submit`.
-    """
-    store = context.store
-    starts = {at: store.queue_bounds(topic.topic_id, at)[0] for at in range(topic.read_queue_count)}
-    for command in encode_initial_offsets(store, topic.name, starts, groups):
-        await context.raft.submit(command)

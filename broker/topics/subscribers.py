@@ -2,14 +2,14 @@
 
 Every replica receives heartbeats, and a client may reach only a follower. So each replica reports
 the subscriptions that its table lacks, until the leader has committed them. Until the table exists,
-the leader stores them as `interim_subscriptions`.
+they wait in memory, and the deletion of kept messages is paused (`broker.admin.deletion_guard`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
@@ -20,13 +20,10 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated import topic_groups
 from broker.replicated.applied_effects import AppliedEffects
-from broker.replicated.commands import encode_entry, encode_put_group
-from broker.replicated.feature_levels import Level
-from broker.replicated.interim_subscriptions import subscriptions_of, with_subscriptions
+from broker.replicated.commands import encode_entry
 from broker.replicated.topic_groups import has_group_table
 from broker.runtime.client_registry import TOPICS_PER_GROUP_MAX
 from broker.service import Service
-from broker.topics.automatic_attributes import latest_group
 from broker.topics.catalog import Catalog
 from dledger.codes import EXT_NO_FORWARD, MAILBOX_GROUP, ResponseCode
 from dledger.codes import RequestCode as Code
@@ -63,7 +60,6 @@ class Subscribers(Service):
         self._client = client
         self._pending: dict[Pair, _Pending] = {}
         self._is_reporting = False
-        self._older_term: int | None = None  # a term whose leader runs an earlier release
 
     def subscribed(self, group: str, topics: Iterable[str], age_ms: int = 0) -> None:
         """Record in the background that a group, which does not broadcast, subscribes to topics."""
@@ -106,23 +102,18 @@ class Subscribers(Service):
         """
         if system_topics.is_tool_group(group) or not self._is_new(topic, group):
             return ()
+        if not has_group_table(self._context.store):
+            return ()  # the request's offsets enter the table when it is filled
         age_ms = self._context.clock.wall_ms() - since_ms if since_ms else 0
         if (topic, group) in self._pending:
             age_ms = max(age_ms, self._age_ms((topic, group), self._context.clock.monotonic()))
-        if has_group_table(self._context.store):
-            return self._table_entries([(topic, group, age_ms)])
-        if self._context.store.level >= Level.TOPIC_POLICIES:
-            return _interim_entries(self._context, self._catalog, [(topic, group, age_ms)])
-        return ()
+        return self._table_entries([(topic, group, age_ms)])
 
     def _age_ms(self, pair: Pair, now_s: float) -> int:
         return int((now_s - self._pending[pair].since_s) * 1000)
 
     def on_applied(self, effects: AppliedEffects) -> None:
-        """Report erased subscriptions again, and withdraw those of deleted consumer groups."""
-        for group, erased in effects.erased_subscriptions.items():
-            for topic, at_ms in erased.items():
-                self.subscribed(group, [topic], self._context.clock.wall_ms() - at_ms)
+        """Withdraw the subscriptions of deleted consumer groups."""
         if changed := effects.groups and set(effects.groups):
             for (_, group), pending in self._pending.items():
                 pending.had_record |= group in changed
@@ -149,7 +140,7 @@ class Subscribers(Service):
     async def add(self, connection: Connection, command: Command) -> None:
         """Record the subscriptions that a follower has seen. Idempotent.
 
-        Durability: committed on a majority before the response.
+        Durability: committed on a majority before the response, if the table exists.
         """
         await self._record(decode_body(command.body, list[Subscription])[:PAIRS_PER_COMMAND])
         connection.reply(command)
@@ -158,45 +149,40 @@ class Subscribers(Service):
         context = self._context
         while self._pending:
             pairs, is_reported = list(islice(self._pending, PAIRS_PER_COMMAND)), False
-            if (
-                context.store.level >= Level.TOPIC_POLICIES
-                and context.raft.term != self._older_term
-            ):
+            if has_group_table(context.store):
                 with context.tasks.health.attempt(TASK):
-                    is_reported = await self._report(pairs)
+                    await self._report(pairs)
+                    is_reported = True
             if is_reported:
                 self._remove(pairs)
             else:
                 await asyncio.sleep(RETRY_S)
         self._is_reporting = False
 
-    async def _report(self, pairs: list[Pair]) -> bool:
-        """Have the leader record subscriptions. Return False if its version cannot."""
+    async def _report(self, pairs: list[Pair]) -> None:
+        """Have the leader record subscriptions."""
         raft, now_s = self._context.raft, self._context.clock.monotonic()
         aged = [(*pair, self._age_ms(pair, now_s)) for pair in pairs]
         if raft.is_serving:
             await self._record(aged)
-            return True
-        term, address = raft.term, self._context.address_of(raft.leader_id)
+            return
+        address = self._context.address_of(raft.leader_id)
         if address is None:
             raise NotLeaderError(raft.leader_id, raft.term)
         response = await self._client.request(
             address, Code.ADD_TOPIC_GROUPS, {EXT_NO_FORWARD: "1"}, encode_body(aged), TIMEOUT_S
         )
-        if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-            self._older_term = term
-            return False
         if response.code != ResponseCode.SUCCESS:
             raise response_error(response, address)
-        return True
 
     async def _record(self, subscriptions: list[Subscription]) -> None:
         context = self._context
         new = [each for each in subscriptions if self._is_unrecorded(*each[:2])]
         if has_group_table(context.store):
             await asyncio.gather(*map(context.raft.submit, self._table_entries(new)))
-        else:
-            await store_interim(context, self._catalog, new)
+        else:  # from a follower of version 0.3, which does not wait for the table
+            for topic, group, age_ms in new:
+                self.subscribed(group, [topic], age_ms)
 
     def _table_entries(self, new: list[Subscription]) -> list[bytes]:
         context = self._context
@@ -244,36 +230,6 @@ class Subscribers(Service):
             and system_topics.group_of_retry_topic(topic) != group
             and not topic_groups.has_used(store, topic, group)
         )
-
-
-async def store_interim(
-    context: BrokerContext, catalog: Catalog, subscriptions: Iterable[Subscription]
-) -> None:
-    """Add subscriptions to the records of their groups, unless those cannot be created.
-
-    Raises:
-        DLedgerError: As for `RaftNode.submit`.
-    """
-    for entry in _interim_entries(context, catalog, subscriptions):
-        await context.raft.submit(entry)
-
-
-def _interim_entries(
-    context: BrokerContext, catalog: Catalog, subscriptions: Iterable[Subscription]
-) -> Iterator[bytes]:
-    """Yield one entry per group. Each replaces the latest record, so propose it at once."""
-    wanted = defaultdict[str, dict[str, int]](dict)
-    for topic, name, age_ms in subscriptions:
-        wanted[name][topic] = _subscribed_ms(context, age_ms)
-    for name in wanted:
-        if context.store.group(name) is None:
-            catalog.ensure_group_soon(name)
-    for name, topics in wanted.items():
-        stored = subscriptions_of(context.store.group(name))
-        is_due = topics.keys() - stored.keys() and len(stored) < TOPICS_PER_GROUP_MAX
-        if is_due and (group := latest_group(context, name)):
-            changed = with_subscriptions(group, topics | subscriptions_of(group))
-            yield encode_put_group(changed)
 
 
 def _subscribed_ms(context: BrokerContext, age_ms: int) -> int:

@@ -32,7 +32,6 @@ from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.replicated import bindings, topic_groups
 from broker.replicated.commands import encode_entry
-from broker.replicated.feature_levels import Level
 from broker.replicated.topic_groups import has_group_table
 from broker.topics.automatic_attributes import (
     encode_with_attribute,
@@ -40,7 +39,6 @@ from broker.topics.automatic_attributes import (
     keep_until_consumed,
 )
 from broker.topics.consumption import Consumption, awaited_groups
-from broker.topics.initial_offsets import commit_oldest_offsets
 from broker.topics.provisional_exchanges import is_provisional
 from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.codes import EXCHANGE_SUFFIX, OWN_GROUP_DECIDED, TASK_PROPERTY
@@ -56,7 +54,6 @@ from dledger.message.task_envelopes import is_celery_task
 from dledger.model import TopicConfig
 from store.state.index_buffer import Queue
 from store.state.keys import UNIT
-from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
 
@@ -111,13 +108,9 @@ def has_task_body(message: ReceivedMessage) -> bool:
     return inflate(message) and is_task(message)
 
 
-def may_lack_workers(store: StateStore, topic: TopicConfig) -> bool:
+def may_lack_workers(topic: TopicConfig) -> bool:
     """Return whether nobody has decided if a topic waits for the group of its own name."""
-    return (
-        store.level >= Level.TOPIC_POLICIES
-        and OWN_GROUP_DECIDED not in topic.attributes
-        and not topic.name.endswith(EXCHANGE_SUFFIX)
-    )
+    return OWN_GROUP_DECIDED not in topic.attributes and not topic.name.endswith(EXCHANGE_SUFFIX)
 
 
 @contextmanager
@@ -132,12 +125,18 @@ def skip_topic_on_error(context: BrokerContext, task: str, topic: str) -> Iterat
 
 
 class TaskQueues:
-    """Marker of task queues as kept until consumed."""
+    """Marker of task queues as kept until consumed.
+
+    Attributes:
+        has_skipped_workers: Whether the latest `mark` began without the table of awaited groups,
+            so that a task queue may not wait for its workers yet.
+    """
 
     def __init__(
         self, context: BrokerContext, is_kept_elsewhere: Callable[[str], bool] = lambda _: False
     ) -> None:
         """`is_kept_elsewhere` is `TopicOwners.is_kept`."""
+        self.has_skipped_workers = False
         self._is_kept_elsewhere = is_kept_elsewhere
         self._context = context
         self._sampled: dict[int, int] = {}  # by topic ID: the term of `_inspect_newest`
@@ -151,6 +150,7 @@ class TaskQueues:
         A failure is only reported: `inspect` decides before anything is deleted.
         """
         context, store = self._context, self._context.store
+        self.has_skipped_workers = not has_group_table(store)
         with context.tasks.health.attempt(TASK):
             arrivals = context.appender.task_arrivals.topic_ids
             arrivals.difference_update([key for key in arrivals if not store.topic_by_id(key)])
@@ -274,7 +274,7 @@ class TaskQueues:
         unknown here, so such a topic waits too, until a user releases it.
         """
         context = self._context
-        if is_added := may_lack_workers(context.store, topic):
+        if is_added := has_group_table(context.store) and may_lack_workers(topic):
             await self._add_worker_group(topic)
         if KEEP_UNTIL_CONSUMED not in topic.attributes:
             await keep_until_consumed(context, topic, "it is a task queue")
@@ -294,17 +294,15 @@ class TaskQueues:
                 "--topic %s`",
                 *(name, name),
             )
-        if has_group_table(context.store):
-            await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
-        else:
-            await commit_oldest_offsets(context, topic, [name])
+        await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
 
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
         """An exchange stores tasks only for the queues that are, or may be, bound to it."""
         if KEEP_UNTIL_CONSUMED in topic.attributes:
             return (
                 policy_of(topic).keep_until_consumed
-                and may_lack_workers(self._context.store, topic)
+                and has_group_table(self._context.store)
+                and may_lack_workers(topic)
                 and is_undecided(self._context, msgspec.structs.replace(topic, attributes={}))
             )
         return is_undecided(self._context, topic) and (

@@ -64,6 +64,7 @@ CHECKS: Final[Mapping[str, Check]] = {
     Kind.SWITCH: Check("", "a switch is in progress, or has reached only some broker groups"),
     Kind.LOST_SITE: Check("", "only a forced switch can replace the voters that do not respond"),
     Kind.LOST_MESSAGES: Check("", "messages that a forced switch lost wait in a replica's export"),
+    Kind.DELETION_PAUSED: Check("", "consumed messages stay until an upgrade from 0.2 is complete"),
     Kind.STANDBY: Check(
         "a former leader has missed a forced switch",
         (

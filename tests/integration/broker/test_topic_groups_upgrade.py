@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, create_autospec
 
 import pytest
 
+from broker.admin.deletion_guard import DeletionGuard
 from broker.admin.peer_reports import build_report
 from broker.pull.latest_offset import first_seen_ms
 from broker.replicated import commands, topic_groups
@@ -13,12 +14,14 @@ from broker.replicated.feature_levels import NEWEST
 from broker.replicated.interim_subscriptions import with_subscriptions
 from broker.topics.automatic_attributes import keep_until_consumed
 from broker.topics.consumption import Consumption, awaited_groups
-from broker.topics.subscribers import Subscribers, store_interim
+from broker.topics.subscribers import Subscribers
 from broker.topics.task_queues import TaskQueues
 from dledger.codes import TASK_PROPERTY, RequestCode
 from dledger.errors import StoreError
+from dledger.findings import Finding, Kind
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.config_tables import decode_group_config, encode_group_config
+from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.pop import BindingChange
 from dledger.remoting.bodies.topic_groups import TopicGroups, TopicQuery, TopicReport
 from store.state.write_batch import ConsumerOffset
@@ -71,17 +74,55 @@ async def test_a_group_that_was_deleted_before_the_raise_stays_deleted(tmp_path,
         assert leader.store.group("gone") is None
 
 
-@pytest.mark.parametrize("is_kept", [False, True])
-async def test_a_task_queue_waits_for_its_first_worker_before_the_raise(
-    tmp_path, older_release, is_kept
-):
+async def deletable(leader, task_queues):
+    """Return the offset below which retention may delete the messages of the topic."""
+    services, queue = leader._services, (leader.store.topic("t").topic_id, 0)
+    guard = DeletionGuard(
+        services.context, task_queues, services.peer_groups, services.lite_sweeper
+    )
+    minimums = await guard.review([(queue, leader.store.queue_bounds(*queue)[1])], lambda _: 0)
+    return dict(minimums).get(queue, 0)
+
+
+async def findings(client):
+    found = decode_body((await client.call(RequestCode.GET_FINDINGS, {})).body, list[Finding])
+    return {each.kind: each.text for each in found}
+
+
+async def test_kept_messages_are_deleted_only_after_the_raise(tmp_path, older_release):
     async with running(tmp_path, older_release) as (leader, client):
         context = leader._services.context
+        task_queues = TaskQueues(context)
+        await client.send("t", b"x", queue_id=0)
+        await commit(client, "g", commitOffset=1)
+        assert await deletable(leader, task_queues) == 1, "it is not kept yet"
+        assert Kind.DELETION_PAUSED not in await findings(client)
+
+        await keep_until_consumed(context, leader.store.topic("t"), "a user wants it")
+        assert await deletable(leader, task_queues) == 0
+        assert "waits for broker-a-0" in (await findings(client))[Kind.DELETION_PAUSED]
+        await until(lambda: "t" in context.gate.held_topics, "its consumed messages count as kept")
+
+        await leader.raft.submit(commands.encode_raise_level(NEWEST))
+        assert await deletable(leader, task_queues) == 1
+        assert Kind.DELETION_PAUSED not in await findings(client)
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+async def test_a_task_queue_keeps_its_tasks_for_its_first_worker(tmp_path, older_release, is_kept):
+    async with running(tmp_path, older_release) as (leader, client):
+        context = leader._services.context
+        task_queues = TaskQueues(context)
         if is_kept:
             await keep_until_consumed(context, leader.store.topic("t"), "a user wants it")
         await client.send("t", b"task", properties={TASK_PROPERTY: "1"}, queue_id=0)
-        await TaskQueues(context).mark()
-        await commit(client, "looker")
+        await commit(client, "looker", commitOffset=1)
+        await task_queues.mark()
+        assert await deletable(leader, task_queues) == 0
+        await leader.raft.submit(commands.encode_raise_level(NEWEST))
+        assert await deletable(leader, task_queues) == 0, "this pass began before the raise"
+        await task_queues.mark()
+        assert await deletable(leader, task_queues) == 0
         assert (await Consumption.load(context)).groups_of("t") == {"t", "looker"}
         assert leader.store.group("t") is None, "`retire` would wait for a worker"
 
@@ -91,50 +132,46 @@ async def subscribe_and_leave(client, group, topics):
     await client.call(RequestCode.UNREGISTER_CLIENT, {"clientID": "member", "consumerGroup": group})
 
 
-async def test_a_subscription_without_offsets_is_replicated_before_the_raise(
+async def test_the_subscriptions_that_version_0_3_has_stored_enter_the_table(
     tmp_path, older_release, monkeypatch
 ):
     monkeypatch.setattr(topic_groups, "SEEDED_PER_COMMAND", 2)
     async with running(tmp_path, older_release) as (leader, client):
         context = leader._services.context
         for group in "gh":
-            await subscribe_and_leave(client, group, "tu")
-        await until(lambda: not context.unrecorded_subscriptions)
+            stored = with_subscriptions(GroupConfig(name=group), {"t": 77, "u": 77})
+            await leader.raft.submit(commands.encode_put_group(stored))
         forged = with_subscriptions(GroupConfig(name="g", retry_max=3), {"v": 1})
         code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP
         assert (await client.call(code, {}, encode_group_config(forged))).code == 0
         shown = await client.call(RequestCode.GET_SUBSCRIPTION_GROUP_CONFIG, {"group": "g"})
         assert decode_group_config(shown.body).attributes == {}
-        since_ms = first_seen_ms(context, "g", "t")
+        assert first_seen_ms(context, "g", "t") == 77
         for _ in range(4):
-            consumption = await Consumption.load(context)
-            for topic, groups in {"t": {"g", "h"}, "u": {"g", "h"}, "v": set()}.items():
-                assert consumption.groups_of(topic) == awaited_groups(context, topic) == groups
             await leader.raft.submit(commands.encode_raise_level(NEWEST))
         assert topic_groups.has_group_table(leader.store)
-        assert topic_groups.subscribed_ms(leader.store.rows, "t", "g") == since_ms > 0
+        for topic, groups in {"t": {"g", "h"}, "u": {"g", "h"}, "v": set()}.items():
+            assert awaited_groups(context, topic) == groups
+        assert topic_groups.subscribed_ms(leader.store.rows, "t", "g") == 77
         assert leader.store.group("g") == GroupConfig(name="g", retry_max=3)
 
 
-async def test_storing_a_subscription_undoes_no_entry_in_flight(tmp_path, older_release):
+async def test_a_subscription_without_offsets_is_recorded_after_the_raise(tmp_path, older_release):
     async with running(tmp_path, older_release) as (leader, client):
-        await commit(client, "gone")
-        await until(lambda: leader.store.group("gone"))
-        services, changed = leader._services, GroupConfig(name="g", retry_max=3)
-        await asyncio.gather(
-            leader.raft.submit(commands.encode_put_group(changed)),
-            leader.raft.submit(commands.encode_delete_group("gone")),
-            leader.raft.submit(commands.encode_raise_level(NEWEST)),
-            store_interim(services.context, services.catalog, [("u", "gone", 0), ("u", "g", 0)]),
-        )
-        assert (leader.store.group("g"), leader.store.group("gone")) == (changed, None)
-        assert list(topic_groups.groups_of(leader.store.rows, "u")) == ["g"]
+        await subscribe_and_leave(client, "g", "t")
+        reported = encode_body([("t", "of-a-follower", 0)])
+        assert (await client.call(RequestCode.ADD_TOPIC_GROUPS, {}, reported)).code == 0
+        await asyncio.sleep(5)
+        assert not any(group.attributes for group in leader.store.groups.values())
+        assert awaited_groups(leader._services.context, "t") == {"g", "of-a-follower"}
+        await leader.raft.submit(commands.encode_raise_level(NEWEST))
+        await until(lambda: len(topic_groups.groups_of(leader.store.rows, "t")) == 2)
 
 
 async def test_an_unreported_subscription_counts_until_a_snapshot_deletes_its_group(
     tmp_path, monkeypatch
 ):
-    report = create_autospec(Subscribers._report, return_value=False)
+    report = create_autospec(Subscribers._report, side_effect=StoreError("no leader (test)"))
     monkeypatch.setattr(Subscribers, "_report", report)
     async with running(tmp_path, NEWEST) as (leader, client):
         await subscribe_and_leave(client, "gone", "u")
@@ -209,22 +246,33 @@ async def test_a_late_report_of_a_subscription_does_not_restore_a_deleted_group(
         assert leader.store.group("gone") is None
 
 
-@pytest.mark.parametrize("way", ["offsets", "reported group", "reported subscriber"])
-async def test_a_group_from_a_lost_broker_group_is_awaited(tmp_path, older_release, way):
+async def test_a_group_from_a_lost_broker_group_is_awaited(tmp_path, older_release):
     async with running(tmp_path, older_release) as (leader, client):
         await client.send("t", b"x", queue_id=0)
-        if way == "offsets":
-            offsets = [ConsumerOffset("remote", "t", 0, 0)]
-            await leader.raft.submit(commands.encode_commit_offsets(offsets))
-        else:
-            report = TopicReport({"t": TopicGroups(True, ["remote"])}, frozenset("t"))
-            if way == "reported subscriber":
-                report = TopicReport({}, frozenset(), subscribers={"t": ["remote"]})
-            await leader._services.peer_groups._store("broker-b", report, ["t"])
-        assert leader.store.consumer_offset("remote", "t", 0) == 0
+        offsets = [ConsumerOffset("remote", "t", 0, 0)]  # as version 0.3 has stored it
+        await leader.raft.submit(commands.encode_commit_offsets(offsets))
         assert (await Consumption.load(leader._services.context)).groups_of("t") == {"remote"}
         await leader.raft.submit(commands.encode_raise_level(NEWEST))
         assert list(topic_groups.groups_of(leader.store.rows, "t")) == ["remote"]
+
+
+@pytest.mark.parametrize(
+    "report",
+    [
+        TopicReport({"t": TopicGroups(True, ["remote"])}, frozenset("t")),
+        TopicReport({}, frozenset(), subscribers={"t": ["remote"]}),
+    ],
+)
+async def test_reported_groups_are_stored_only_after_the_raise(tmp_path, older_release, report):
+    async with running(tmp_path, older_release) as (leader, client):
+        await leader._services.peer_groups._store("broker-b", report, ["t"])
+        assert leader.store.consumer_offset("remote", "t", 0) is None
+        refused = await client.call(RequestCode.ADOPT_TOPIC_GROUPS, {}, encode_body("broker-b"))
+        assert "requires feature level 4" in refused.remark
+        await leader.raft.submit(commands.encode_raise_level(NEWEST))
+        await leader._services.peer_groups._store("broker-b", report, ["t"])
+        assert list(topic_groups.groups_of(leader.store.rows, "t")) == ["remote"]
+        assert leader.store.consumer_offset("remote", "t", 0) == 0
 
 
 @pytest.mark.parametrize("is_raised", [False, True])
@@ -239,15 +287,18 @@ async def test_a_late_report_keeps_the_time_of_each_subscription(
         began_ms = context.clock.wall_ms()
         subscribers.subscribed("g", "t", hour_ms)
         subscribers.subscribed("g", "tu")
+        await asyncio.sleep(5)
+        await leader.raft.submit(commands.encode_raise_level(NEWEST))
         await until(lambda: not context.unrecorded_subscriptions)
         for at_ms in first_seen_ms(context, "g", "t") + hour_ms, first_seen_ms(context, "g", "u"):
-            assert began_ms - 2 <= at_ms <= context.clock.wall_ms()
+            assert began_ms - 2 <= at_ms < began_ms + 1000
 
 
 async def test_an_older_report_leaves_the_start_of_a_new_queue_to_its_binding(
     tmp_path, older_release, monkeypatch
 ):
     async with running(tmp_path, older_release) as (leader, _):
+        await leader.raft.submit(commands.encode_raise_level(NEWEST))
         peers, queues = leader._services.peer_groups, ["new", "other"]
         report = TopicReport(
             {"t": TopicGroups(True, queues, {}, dict.fromkeys(queues))}, frozenset("t")
@@ -257,14 +308,3 @@ async def test_an_older_report_leaves_the_start_of_a_new_queue_to_its_binding(
         assert [leader.store.consumer_offset(each, "t", 0) for each in queues] == [None, 0]
         await peers.ask()  # the binding has failed
         assert leader.store.consumer_offset("new", "t", 0) == 0
-
-
-async def test_a_subscription_that_an_older_leader_erases_is_stored_again(tmp_path, older_release):
-    async with running(tmp_path, older_release) as (leader, _):
-        context, changed = leader._services.context, GroupConfig(name="g", retry_max=3)
-        hour_ms = 3_600_000
-        await store_interim(context, leader._services.catalog, [("u", "g", 2 * hour_ms)])
-        await leader.raft.submit(commands.encode_put_group(changed))
-        await until(lambda: first_seen_ms(context, "g", "u"))
-        assert first_seen_ms(context, "g", "u") < context.clock.wall_ms() - hour_ms
-        assert leader.store.group("g").retry_max == 3

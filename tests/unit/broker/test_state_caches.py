@@ -92,7 +92,7 @@ KEPT = {
     "send/reply.py:ReplyHandlers": ("clients that are not connected", "_absent"),
     "topics/task_queues.py:TaskQueues": (
         "topic IDs are never reused",
-        "_sampled _inspected _kombu_topic_ids _yielded_s",
+        "_sampled _inspected _kombu_topic_ids _yielded_s has_skipped_workers",
     ),
     "admin/own_creations.py:OwnCreations": ("requests in flight", "_checking _passed"),
     "admin/peer_groups.py:PeerGroups": (
@@ -121,7 +121,7 @@ KEPT = {
     "pop/dead_letters.py:PopDeadLetters": ("requests in flight", None),
     "pop/handler.py:PopHandlers": (LEADER_ONLY, None),
     "pop/stocks.py:Stocks": (LEADER_ONLY, None),
-    "topics/subscribers.py:Subscribers": (NOTIFIED, "_is_reporting _older_term _pending"),
+    "topics/subscribers.py:Subscribers": (NOTIFIED, "_is_reporting _pending"),
     "pull/handler.py:PullHandlers": (NOTIFIED, "_replay_to _selected"),
     "pull/long_polls.py:LongPolls": (NOTIFIED, "_access_version _woken"),
     "replicated/group_clock.py:GroupClock": (SELF_INVALIDATING, "_read _serves"),
