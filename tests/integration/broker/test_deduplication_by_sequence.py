@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from broker.delays import admission
-from broker.replicated.feature_levels import NEWEST
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
 from dledger import AsyncAdmin, AsyncProducer, AsyncPullConsumer, Message
@@ -144,7 +142,9 @@ async def test_a_delayed_message_is_deduplicated_across_an_upgrade(tmp_path, mon
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         with monkeypatch.context() as before:
-            before.setattr(admission, "Level", SimpleNamespace(GROUP_CLOCK=NEWEST + 1))
+            derive, topic_id = admission._identity, broker.store.topic("t").topic_id
+            # Releases before level 2 derived the identity from the topic's ID.
+            before.setattr(admission, "_identity", lambda of, _, at, *__: derive(of, topic_id, at))
             assert await send_delayed(client) == "0"
         assert await send_delayed(client) == "1"
         assert [await send_delayed(client, sequence=1) for _ in range(2)] == ["0", "1"]

@@ -107,9 +107,10 @@ async def test_a_short_retention_does_not_shorten_the_reach_of_a_backup(tmp_path
         await snapshot_and_back_up(group, backup)
         assert len(generations(backup)) == 4
         shutil.copytree(backup, tmp_path / "copy")
-        await back_up(group.leader, group.client, backup, taken_ms=4 * DAY)
+        manifest = await back_up(group.leader, group.client, backup, taken_ms=4 * DAY)
         assert len(generations(backup)) == 4, "a jump of the wall clock deletes nothing"
         await group.skip(4 * DAY)
+        await until(lambda: group.leader.log.offset_min > manifest.log_end)
         await snapshot_and_back_up(group, backup, taken_ms=4 * DAY)
         assert len(generations(backup)) == 2, "the others are older than the retention"
     for until_ms, count in zip(moments, counts, strict=True):

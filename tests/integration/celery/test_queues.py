@@ -8,13 +8,11 @@ import time
 import uuid
 from contextlib import nullcontext
 from importlib import import_module
-from types import SimpleNamespace
 
 import kombu
 import pytest
 from kombu import Exchange, Queue, binding
 
-from broker.replicated.feature_levels import Level
 from dledger import Admin, DLedgerError, GroupConfig, Message, Producer
 from dledger.celery import cluster_client
 from dledger.client import workqueue
@@ -299,7 +297,7 @@ def test_workers_route_for_brokers_that_do_not_and_hand_over_the_backlog(
     queue, exchange = bound(name, "a.*", "b.*")
     exchange_handler = import_module("dledger.testing.server_loader.broker.exchanges.handler")
     with monkeypatch.context() as old, replicated.connection() as connection:
-        old.setattr(exchange_handler, "Level", SimpleNamespace(TOPIC_POLICIES=max(Level) + 1))
+        old.setattr(exchange_handler.BindingHandlers, "_may_start", lambda *_, **__: False)
         reading = declare(connection, queue)
         for key in ("c.0", "a.1", "b.2", "c.3", "a.4"):
             connection.Producer().publish(key, key, exchange=exchange)

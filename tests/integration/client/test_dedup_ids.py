@@ -11,7 +11,6 @@ from dledger import Admin, AsyncProducer, Message, Producer, ProducerConfig, Pus
 from dledger.codes import DEDUP_ID_PROPERTY
 from dledger.errors import InvalidParameterError, MessageRejectedError, SendFailedError
 from dledger.testing import LocalCluster
-from tests.support.brokers import single_broker
 from tests.support.fake_cluster import FakeCluster
 from tests.support.stored import bodies_in, messages_in
 from tests.support.waiting import wait_until
@@ -209,16 +208,6 @@ def test_the_command_stores_only_the_missing_lines(cluster, topic, producer, tmp
     assert run(["topic", "update", topic, "--dedup-window", "7d", *place]) == 0
     assert run(["topic", "show", topic, *place]) == 0
     assert "deduplication window 7d" in capfd.readouterr().out
-
-
-@pytest.mark.virtual_time
-async def test_a_broker_group_below_the_feature_level_refuses_ids(tmp_path, monkeypatch):
-    async with single_broker(tmp_path) as (broker, client):
-        await client.create_topic("t")
-        monkeypatch.setattr(type(broker.store), "level", 2)
-        refused = await client.send("t", b"", properties={DEDUP_ID_PROPERTY: "x"})
-        assert refused.code and "require feature level 3" in refused.remark
-        assert (await client.send("t", b"")).ext["queueOffset"] == "0"
 
 
 @pytest.mark.virtual_time

@@ -450,7 +450,7 @@ def test_an_inbox_sees_that_a_copy_was_given_back(stage, form):
 
 
 # Replaces `Level` in a broker's module, so that the features after level 3 seem out of reach.
-AT_LEVEL_3 = SimpleNamespace(TOPIC_POLICIES=0, DATA_IN_LOG=1 << 30, GROUP_FILTERS=1 << 30)
+AT_LEVEL_3 = SimpleNamespace(DATA_IN_LOG=1 << 30, GROUP_FILTERS=1 << 30)
 
 
 @pytest.mark.parametrize("steps", range(0, 40, 8))
