@@ -25,7 +25,7 @@ from dledger.errors import DLedgerError
 from jepsen_tests.hosts.cleanup import CleanUp
 
 ROOT = Path(__file__).resolve().parents[1]
-RELEASED = "67fe892"
+RELEASED = "19a7b61f"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,7 +117,7 @@ ROWS = (
     Row(title="the nameserver's name moves to another host", act=move_nameserver),
     Row(title="one replica after the other is restarted", act=lambda site, _clients: restart(site)),
     Row(
-        title="one replica after the other is upgraded from 0.1",
+        title="one replica after the other is upgraded from 0.3",
         act=lambda site, _clients: restart(site),
         released=True,
     ),
