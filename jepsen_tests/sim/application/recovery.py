@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from random import Random
 from typing import Any, Final
@@ -108,6 +108,9 @@ class Recover:
 
     async def _run_to_end(self, discards: bool) -> None:
         failures = (await self._run_once(discards)).failures
+        if named := [name for name, errors in failures.items() if "pass --topic" in errors[0]]:
+            failures = {name: failures[name] for name in failures if name not in named}
+            failures |= (await self._run_once(discards, named)).failures
         self._refusing = {*failures}
         is_refused = all(any(it in errors[0] for it in _LIMITS) for errors in failures.values())
         self._refused_runs += is_refused
@@ -115,14 +118,14 @@ class Recover:
             await self._make_room(error := CommandError(f"sends have failed: {failures}"))
             raise error
 
-    async def _run_once(self, discards: bool) -> Recovery:
+    async def _run_once(self, discards: bool, topics: Collection[str] = ()) -> Recovery:
         cluster = self._cluster
         hosts = (host for world in cluster.running.values() for host in world.hosts.values())
         failed = {host.name for host in hosts if has_failed(host)}
         config = AdminConfig(session=cluster.session(f"recover@{next(self._runs)}"))
         admin = AsyncAdmin(nameserver=NAMESERVER_ADDRESS, config=config, clock=cluster.clock)
         async with admin:
-            recovery = await Recovery.of(admin, ())
+            recovery = await Recovery.of(admin, topics)
             await recovery.tally(lambda _fields: None)
             if discards:
                 await recovery.discard()

@@ -69,7 +69,7 @@ def due_times(journal: Journal) -> Iterator[str]:
     """A recovered message does not begin its delay again. The rule `not-early` covers the rest."""
     if journal.scenario.faults != {"site-loss"} or journal.scenario.may_lack_room:
         return
-    for each in journal.exported:
+    for each in (it for it in journal.exported if it.id in journal.sent):  # not Celery's tasks
         sent = journal.sent[each.id]
         is_timed = each.is_recovered and sent.delay_s and sent.kind != "outbox"
         for copy in journal.originals(sent)[:1] if is_timed else ():
