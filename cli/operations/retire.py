@@ -342,7 +342,8 @@ class Retirement:
         # An earlier release does not void the ids of a broker group that was forgotten.
         await self._copy_ids(succession, marks_only=self._name in await self._migration.fenced())
         # Its own peers go first. While it has any, it rejoins the others after a leader change.
-        for name in (self._name, *(await self._admin.cluster()).brokers.keys() - {self._name}):
+        others = (await self._admin.cluster()).brokers.keys() - {self._name}
+        for name in (self._name, *sorted(others)):
             await self._check_still_retired()
             await self._migration.remove_dedup_peer(name, self._name)
 

@@ -391,6 +391,8 @@ class WorkQueueClient:
 
     async def _is_exchange(self, topic: str) -> bool | None:
         """Return whether another queue may be bound to a queue's topic; None during an outage."""
+        if await self.is_gone(topic):  # its cached route may have a forgotten broker group
+            return False
         try:
             route = await self.session.route(topic, refresh=True)
         except RouteNotFoundError:

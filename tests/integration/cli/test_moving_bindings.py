@@ -62,6 +62,17 @@ def test_the_binding_of_a_deleted_queue_does_not_stop_a_retirement(three):
     three.run("broker-group retire broker-b", *QUICKLY)
 
 
+def test_a_queue_is_deleted_again_although_its_cached_route_has_a_forgotten_broker_group(three):
+    with connect(three) as connection:
+        queue = Queue("mail")(connection.default_channel)
+        queue.declare()
+        connection.Producer().publish("task", "mail")
+        three.run("topic delete mail --yes")
+        three.cluster.stop("broker-b-0")
+        three.run("broker-group forget broker-b")
+        queue.delete()
+
+
 def test_a_queue_stays_in_one_broker_group_although_its_exchange_is_in_all(three):
     bind(three, Queue("mail", SHOP, "invoice"), TOPIC)
     three.cluster.create_topic(TOPIC, queue_count=1)  # afterwards, since binding extends the queue
