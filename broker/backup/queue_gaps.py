@@ -18,6 +18,7 @@ from broker.backup.replay import Replay
 from broker.disk.compaction import COMMAND_BYTES
 from broker.replicated.commands import encode_entry, encode_trim_queues
 from broker.replicated.feature_levels import Level
+from broker.replicated.forced_switch import RewindConsumers
 from broker.replicated.lite_commands import DELETIONS_PER_COMMAND_MAX, SweepLite, lite_name
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
@@ -32,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 def close_gaps(replay: Replay, stored_ms: int) -> None:
     """Append entries after which no queue has a gap. Copies get the store time `stored_ms`."""
-    store = replay.store
+    store, has_copies = replay.store, False
     for queue, (low, high) in sorted(store.queues.items()):
         spans = [range(each.first, each.stop) for each in store.index.extents(queue, low, high)]
         topic, count = store.topic_by_id(queue[0]), sum(map(len, spans))
@@ -45,6 +46,9 @@ def close_gaps(replay: Replay, stored_ms: int) -> None:
             high - low - count,
         )
         if spans and spans[0].start + count < high:
+            if not has_copies:  # in the former generation, copies would get lost messages' offsets
+                replay.append(encode_entry(RewindConsumers(stored_ms)))
+            has_copies = True
             _renumber(replay, topic, queue, spans, stored_ms)
         else:
             replay.append(encode_trim_queues([(*queue, high - count)]))

@@ -2,24 +2,28 @@
 
 from contextlib import closing
 
+import pytest
+
 from broker.backup import queue_gaps
 from broker.backup.completeness import complete
 from broker.backup.create import amend_manifest
 from broker.backup.manifest import Cut
 from broker.backup.replay import replaying
 from broker.backup.restore import restore_replica
-from broker.replicated import id_ranges, lite_commands
+from broker.cluster.raft_setup import restore_commands
+from broker.replicated import id_ranges, lite_commands, topic_groups
 from broker.replicated.commands import (
     encode_commit_offsets,
     encode_entry,
     encode_put_topic,
     encode_raise_level,
 )
-from broker.replicated.feature_levels import Level
+from broker.replicated.feature_levels import NEWEST, Level
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
 from broker.replicated.move_command import MoveBuilder, MovedMessage
 from broker.replicated.state_machine import BrokerStateMachine
+from broker.runtime.numbering import Numbering
 from dledger.message import Property, decode_stored, encode_properties, encode_stored
 from dledger.model import TopicConfig
 from store.log.commit_log import CommitLog
@@ -48,7 +52,7 @@ def stored(offset):
     )
 
 
-def survivor_with(directory, offsets):
+def survivor_with(directory, offsets, level):
     """Return a replica whose state has six messages, and whose log has copies of some."""
     replica, sent, moved = Replica(directory), MessagesBuilder(), MoveBuilder()
     sent.add(1, 0, Part(1, [EncodedMessage(stored(offset)) for offset in range(6)]))
@@ -69,15 +73,18 @@ def survivor_with(directory, offsets):
             BrokerStateMachine(store).apply(log.read_entries(2, 3, 1 << 20))
             with store.write() as batch:
                 id_ranges.add(batch.rows, 3, 1, id_ranges.Ids(1, 1 << 50, 6, 100))
+                batch.raise_level(level)
+                if level >= Level.DATA_IN_LOG:
+                    topic_groups.seed(batch)
                 batch.set_applied(5, 1)
     segments(replica.log)[0].unlink()
     replica.snapshot(5, is_trimmed=False)
     return replica
 
 
-def restored(tmp_path, offsets):
+def restored(tmp_path, offsets, level=Level.BASE):
     backup, new = tmp_path / "backup", Replica(tmp_path / "new")
-    manifest = survivor_with(tmp_path / "old", offsets).back_up(backup)
+    manifest = survivor_with(tmp_path / "old", offsets, level).back_up(backup)
     amend_manifest(backup, manifest, cut=Cut(0, manifest.last_index, []))
     restore_replica(backup, new.config)
     return new
@@ -95,6 +102,22 @@ def test_consumer_groups_continue_across_a_gap(tmp_path, monkeypatch):
             left[name] = [int(decode_stored(bytes(replay.log.read(*it[:2]))).body) for it in units]
         assert replay.store.queue_bounds(1, 0) == (6, 10)
     assert left == {"before": [1, 4, 5], "within": [4, 5], "after": [5], "done": []}
+
+
+@pytest.mark.parametrize("level", [Level.TOPIC_POLICIES, Level.DATA_IN_LOG, NEWEST])
+def test_the_offset_of_a_lost_message_names_no_copy(tmp_path, level):
+    new = restored(tmp_path, [0, 1, 4, 5], level)
+    with replaying(new.directory, new.config) as replay:
+        for command in restore_commands(NEWEST, 1_800_000_000_000):
+            replay.append(command)
+        for entries in replay.unapplied():
+            replay.apply(entries)
+        numbering = Numbering(replay.store)
+        assert replay.store.queue_bounds(1, 0) == (6, 10)
+        assert numbering.of_message(1, 0, 7) is None
+        assert numbering.position(1, 0, 7) == 6
+        assert numbering.of_message(1, 0, numbering.outward(7)) == 7
+        assert replay.store.consumer_offset("within", "t", 0) == 8
 
 
 def test_a_later_restore_misses_nothing_that_the_survivor_had_lost(tmp_path):
