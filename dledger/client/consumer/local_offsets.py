@@ -16,9 +16,10 @@ The file format is:
 
 `since_ms` and `until_ms` give the lifetime of the last owner, to within about ten seconds.
 
-A restored cluster gives offsets out again. A resuming consumer therefore checks once per queue that
-no message before its offset is newer than the offset, and otherwise starts at the first such
-message. `saved_ms` is the time of the offset; without it, `until_ms` applies.
+A cluster gives offsets out again if it is created again, or restored by version 0.3 or older. A
+resuming consumer therefore checks once per queue that no message before its offset is newer than
+the offset, and otherwise starts at the first such message. `saved_ms` is the time of the offset;
+without it, `until_ms` applies.
 
 Durability: the file is replaced atomically and survives a crash of the process.
 """
