@@ -37,9 +37,10 @@ from cli.operations.extend import (
 )
 from cli.shell_quoting import command_line
 from dledger.codes import DEAD_LETTER_PREFIX, GROUP_TOPIC_PREFIXES, Permission, ResponseCode
-from dledger.errors import BrokerResponseError, DLedgerError
+from dledger.errors import BrokerResponseError, ChangeRefusedError, DLedgerError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import CopyIds
+from dledger.remoting.bodies.exports import Exports
 from dledger.remoting.bodies.migration import Metadata, MoveMessages, Remaining
 from dledger.retention import default_policy, parse_policy
 
@@ -209,6 +210,7 @@ class Retirement:
             for name in succession.staying:
                 await self._migration.copy_topic_groups(self._name, name)
             await self._pass_on_ids(succession)
+            await self._check_exports()
             await self._check_still_retired()
             await self._migration.record_retirement(self._name)
         except DLedgerError as error:
@@ -346,6 +348,16 @@ class Retirement:
         for name in (self._name, *sorted(others)):
             await self._check_still_retired()
             await self._migration.remove_dedup_peer(name, self._name)
+
+    async def _check_exports(self) -> None:
+        """Refuse to end while exports wait, which `site recover` and `doctor` would not find."""
+        members = (await self._admin.replicas(self._name)).members
+        asked = (self._admin.sites().exports(each.address) for each in members)
+        for exports in await asyncio.gather(*asked, return_exceptions=True):
+            if isinstance(exports, Exports) and any(file.unsettled for file in exports.files):
+                raise ChangeRefusedError(
+                    "it has messages that a forced switch lost: run `dledger site recover`"
+                )
 
     async def _check_still_retired(self) -> None:
         if not (await self._migration.metadata(self._name)).is_retired:

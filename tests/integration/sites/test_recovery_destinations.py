@@ -1,13 +1,17 @@
 """`dledger site recover` when a message has also lost its queue, binding or transaction."""
 
+import asyncio
 import sys
 
 import pytest
 from kombu import Connection, Exchange, Queue
 
+from cli.errors import CommandError
+from cli.operations.retire import Retirement
 from dledger import Admin, Message, Producer, TransactionProducer, TransactionState
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
+from dledger.client.admin.partial_cluster import PartialAdmin
 from dledger.client.admin.users import UserRule
 from dledger.testing import LocalCluster
 from tests.integration.access.test_access import SECRET
@@ -152,3 +156,24 @@ def test_transactions_wait_while_too_many_others_are_open_to_compare(monkeypatch
         refused = run_command("site", "recover", "--yes", code=3, nameserver=cluster.nameserver)
         assert b"too many open transactions" in refused.stderr
         assert recover(cluster, "--allow-unchecked", code=3)["sent"] == 1
+
+
+def test_a_broker_group_retires_only_after_its_lost_messages_are_recovered():
+    with two_sites(groups=2) as cluster:
+        cluster.create_topic("t", queue_count=1, groups=["broker-b"])
+        cut_off_west(cluster)
+        send(cluster, [1])
+        cluster.kill_site("east")
+        cluster.heal()
+        cluster.switch_site("west", force=True)
+        bring_back(cluster)
+
+        async def retire():
+            async with PartialAdmin(nameserver=cluster.nameserver) as admin:
+                await Retirement(admin, "broker-b", print).run(grace_s=0, timeout_s=60)
+
+        with pytest.raises(CommandError, match="site recover"):
+            asyncio.run(retire())
+        assert recover(cluster)["sent"] == 1
+        asyncio.run(retire())
+        assert [(it.broker_name, it.body) for it in receive(cluster, "t")] == [("broker-a", b"1")]
