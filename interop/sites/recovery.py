@@ -42,8 +42,9 @@ CLIENTS: Final = {
     **dict.fromkeys(("grpc-java", "grpc-go", "grpc-node", "grpc-python"), _JAVA_KINDS[:1]),
 }
 MQADMIN: Final = "admin-5.3.3"
-# These clients wait for the east's return, because they take no second endpoint.
-_ONE_ENDPOINT: Final = ("grpc-node",)
+# These clients may wait for the east's return. Node's takes no second endpoint. Go's keeps dialing
+# for a queue that it has dropped, and meanwhile holds the lock that all its requests need.
+_WAITING: Final = ("grpc-node", "grpc-go")
 _BROKER: Final = "broker-a"
 # More are new than lost, so that a reused offset would skip some without a sign.
 _LOST, _NEW = 10, 15
@@ -135,7 +136,7 @@ class Recovery:
         self._forget()
         cluster.switch(WEST, "--force", "--yes")
         self._send_new("switch")
-        others = [client for client in self._clients if client.name not in _ONE_ENDPOINT]
+        others = [client for client in self._clients if client.name not in _WAITING]
         self._wait(
             lambda: [it for client in others for it in client.lacks(["push"], ["switch-new"])]
         )
