@@ -105,7 +105,7 @@ def simulated(request):
 
         async def prepare_and_test(rig):
             await rig.cluster.start(["broker-a"])
-            await Operator(rig.cluster, None, {}).set_up()
+            await Operator(rig.cluster, None, {}, None).set_up()
             async with AsyncAdmin(**rig.place) as admin:
                 await admin.create_group(GroupConfig(name="g", retry_max=retries))
             await rig.send(jobs)

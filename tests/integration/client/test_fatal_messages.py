@@ -152,7 +152,7 @@ def simulated(*queues, replicas=1):
 
     async def prepare(cluster):
         await cluster.start(["broker-a"])
-        await Operator(cluster, None, {}).set_up()
+        await Operator(cluster, None, {}, None).set_up()
         async with AsyncProducer("p", nameserver=NAMESERVER_ADDRESS, clock=cluster.clock) as sender:
             for number, names in enumerate(queues):
                 for name in names.split():
