@@ -259,7 +259,13 @@ def test_no_acknowledgement_waits_in_the_process_while_a_pop_is_in_flight(simula
         assert waiting == []
 
 
-def test_a_job_whose_handler_removes_the_receipt_handle_is_delivered_again(simulated):
+@pytest.mark.parametrize(("lease_s", "runs"), [(30.0, 1), (90.0, 2)])
+def test_a_job_whose_handler_removes_the_receipt_handle_is_delivered_again(
+    simulated, monkeypatch, lease_s, runs
+):
+    """Its acknowledgement is retried for 60 s. Within that time, it uses the new handle."""
+    monkeypatch.setattr(leasing, "LEASE_S", lease_s)
+
     @simulated("a")
     async def _(rig):
         async def work(_consumer, message):
@@ -268,7 +274,7 @@ def test_a_job_whose_handler_removes_the_receipt_handle_is_delivered_again(simul
 
         rig.start(work)
         await asyncio.sleep(3 * LEASE_S)
-        assert rig.done == ["a", "a"] and await progress(rig) == (0, 0)
+        assert rig.done == ["a"] * runs and await progress(rig) == (0, 0)
 
 
 def test_a_leadership_transfer_ends_the_stock(simulated):
