@@ -8,27 +8,27 @@ from dataclasses import dataclass, field
 
 from broker.access.authorizer import Authorizer, principal_of
 from broker.access.permissions import SEE_ALL
+from broker.activity.consumer_activity import Activity
+from broker.activity.dropped_duplicates import DroppedDuplicates
+from broker.activity.job_statistics import JobStatistics
+from broker.activity.statistics import Counters, Statistics
 from broker.append.appender import Appender
+from broker.append.fence import Fence, RetiredError
 from broker.append.write_gate import WriteGate
+from broker.capacity.quotas import Quotas
+from broker.capacity.team_usage import TeamUsage
+from broker.capacity.usage import Usage
 from broker.config import BrokerConfig
+from broker.consumers.client_registry import ClientRegistry
+from broker.consumers.group_filters import GroupFilters
+from broker.consumers.recent_releases import RecentReleases
 from broker.interfaces import LogView, RaftView
+from broker.messages.topic_orders import TopicOrders
+from broker.reading.message_ages import MessageAges
+from broker.reading.numbering import Numbering
+from broker.reading.timer_bodies import TimerBodies
 from broker.replicated.group_clock import GroupClock
-from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.consumer_activity import Activity
-from broker.runtime.dropped_duplicates import DroppedDuplicates
-from broker.runtime.fence import Fence, RetiredError
-from broker.runtime.group_filters import GroupFilters
-from broker.runtime.job_statistics import JobStatistics
-from broker.runtime.message_ages import MessageAges
-from broker.runtime.numbering import Numbering
-from broker.runtime.quotas import Quotas
-from broker.runtime.recent_releases import RecentReleases
-from broker.runtime.scheduler import Scheduler
-from broker.runtime.statistics import Counters, Statistics
-from broker.runtime.team_usage import TeamUsage
-from broker.runtime.timer_bodies import TimerBodies
-from broker.runtime.topic_orders import TopicOrders
-from broker.runtime.usage import Usage
+from broker.scheduling.scheduler import Scheduler
 from broker.system_topics import is_system_topic
 from broker.tasks import Tasks
 from dledger.access.policies import RequiredPermission

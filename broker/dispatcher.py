@@ -10,8 +10,8 @@ from functools import partial
 from broker.access.authorizer import Authorizer
 from broker.forwarding import SENDS, Forwarder
 from broker.handler_registry import Handle, HandleAsync, HandledBy, Route
-from broker.runtime.repair_wait import retry_during_repair
-from broker.runtime.scheduler import Scheduler
+from broker.scheduling.repair_wait import retry_during_repair
+from broker.scheduling.scheduler import Scheduler
 from broker.task_health import FATAL_ERRORS
 from broker.tasks import Tasks
 from dledger.codes import EXT_OUTCOME, OUTCOME_REFUSED, RequestCode, ResponseCode

@@ -28,9 +28,9 @@ from dataclasses import dataclass
 from typing import Final, cast
 
 from broker.access.authorizer import on_behalf_of
+from broker.activity.statistics import Counters
 from broker.interfaces import RaftView
-from broker.runtime.scheduler import team_of
-from broker.runtime.statistics import Counters
+from broker.scheduling.scheduler import team_of
 from broker.service import Service
 from broker.tasks import Tasks
 from dledger.codes import (

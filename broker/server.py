@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import chain
 
+from broker.activity.statistics import Counters
 from broker.admin.deletion_guard import DeletionGuard
 from broker.admin.retention_schedule import RetentionSchedule
 from broker.admin.settings import record_retention
@@ -55,7 +56,6 @@ from broker.replicated.command_levels import check_proposal
 from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.teams import read_teams
-from broker.runtime.statistics import Counters
 from broker.sites.export import stamp_of
 from broker.sites.rejoin import (
     export_further_loss,

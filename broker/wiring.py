@@ -13,6 +13,7 @@ from broker.ack_and_send.handler import AckAndSendHandlers
 from broker.ack_and_send.ownership import Ownership
 from broker.ack_and_send.rounds import CompletionRounds
 from broker.ack_and_send.writer import OutputWriter
+from broker.activity.statistics import SAMPLE_S, Statistics
 from broker.admin.creation_guard import CreationGuard
 from broker.admin.dead_letters import DeadLetterHandlers
 from broker.admin.peer_groups import PeerGroups
@@ -23,6 +24,7 @@ from broker.append.appender import Appender, AppenderConfig
 from broker.append.deduplication import MessageIdDeduplicator
 from broker.append.validation import MessageEncoder
 from broker.append.write_gate import WriteGate
+from broker.capacity.usage import Usage
 from broker.clients.assignment import AssignmentHandlers
 from broker.clients.connection_lists import ConnectionLists
 from broker.clients.consumer_relay import RelayHandlers
@@ -35,6 +37,7 @@ from broker.cluster.fencing import FenceHandlers
 from broker.cluster.leader_address import SharedAddress
 from broker.cluster.registration import Registrar
 from broker.config import BrokerConfig
+from broker.consumers.client_registry import ClientRegistry
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission
 from broker.dedup.handlers import DedupHandlers
@@ -93,15 +96,12 @@ from broker.pop.pending_changes import PendingChanges
 from broker.pull.handler import PullHandlers
 from broker.pull.latest_offset import SubscriptionTimeHandlers
 from broker.pull.message_lookup import QueryHandlers
+from broker.reading.message_reader import MessageReader
+from broker.reading.timer_bodies import TimerBodies
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.live_settings import LiveSettings
 from broker.replicated.queue_locks import LockClock
 from broker.replicated.teams import read_teams
-from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.statistics import SAMPLE_S, Statistics
-from broker.runtime.timer_bodies import TimerBodies
-from broker.runtime.usage import Usage
 from broker.send.handler import SendHandlers
 from broker.send.reply import ReplyHandlers
 from broker.send.resource_limits import limit_of

@@ -26,18 +26,18 @@ from broker.ack_and_send.forwarder import OutputForwarder
 from broker.ack_and_send.ownership import Ownership
 from broker.ack_and_send.rounds import Completion, CompletionRounds, Ending, Outcome
 from broker.ack_and_send.writer import Locations, OutputWriter
+from broker.activity.consumer_activity import GroupQueue
 from broker.context import BrokerContext
 from broker.dedup.table import digests_of
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages.retention_policy import policy_of
 from broker.other_groups import OlderVersionError, OtherGroups
+from broker.reading.message_reader import MessageReader
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.dedup_table import IdRow, attached_ids
 from broker.replicated.feature_levels import Level
 from broker.replicated.pending_outputs import Destination, attached_outputs
 from broker.replicated.pop_commands import Ack
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.message_reader import MessageReader
 from broker.send.encoding import Origin
 from broker.task_health import FATAL_ERRORS
 from broker.tasks import await_callback

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from broker.activity.consumer_activity import GroupQueue
 from broker.context import BrokerContext
 from broker.pop.acks import StaleHandleError
 from broker.pop.dead_letters import PopDeadLetters
@@ -16,7 +17,6 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.offset_resets import is_fenced
 from broker.replicated.pop_commands import Ack, attached_ack
 from broker.replicated.pop_table import RunKey
-from broker.runtime.consumer_activity import GroupQueue
 from dledger.errors import DLedgerError, FlowControlError, InvalidParameterError
 from dledger.message import decode_receipt
 from dledger.model import TopicConfig

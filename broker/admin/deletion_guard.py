@@ -25,7 +25,7 @@ from broker.lite.sweeper import LiteSweeper
 from broker.messages.retention_policy import policy_of
 from broker.replicated.lite_table import QUEUE_ID
 from broker.replicated.topic_groups import has_group_table
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from broker.topics.automatic_attributes import is_undecided
 from broker.topics.consumption import Consumption, paused_topics, waits_for_any_group
 from broker.topics.task_queues import TaskQueues, skip_topic_on_error

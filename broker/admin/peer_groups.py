@@ -43,7 +43,7 @@ from broker.replicated.bindings import changed
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from broker.replicated.topic_groups import has_group_table
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from broker.system_topics import dead_letter_topic_config
 from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import (

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from broker.access.permissions import SEE, SUB, checks, of_topic, on_group, on_topic
 from broker.clients.heartbeats import ClientHandlers, ConsumerNotOnlineError
 from broker.clients.replica_fan_out import OtherReplicas
+from broker.consumers.client_registry import latest
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.runtime.client_registry import latest
-from broker.runtime.message_reader import MessageReader, real_topic
+from broker.reading.message_reader import MessageReader, real_topic
 from dledger.codes import RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (

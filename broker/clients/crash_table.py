@@ -17,7 +17,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from broker.runtime.shared_table import SharedTable, TeamOf, no_team
+from broker.messages.shared_table import SharedTable, TeamOf, no_team
 from dledger.remoting.bodies.crashes import CRASHES_MAX, CrashCount, CrashReport
 
 CRASHES_BEFORE_ISOLATION: Final = 2

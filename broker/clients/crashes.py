@@ -6,10 +6,10 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.access.permissions import SUB, on_group, on_topic
+from broker.activity.consumer_activity import GroupQueue
 from broker.clients.crash_table import CrashTable, QueueKey
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.runtime.consumer_activity import GroupQueue
 from broker.service import Service
 from dledger.codes import RequestCode as Code
 from dledger.errors import NotFoundError

@@ -18,14 +18,14 @@ from broker.access.permissions import (
     SUBSCRIPTION_IN_BODY,
     on_group,
 )
+from broker.activity.consumer_activity import Refusal
 from broker.clients.crashes import CrashHandlers
+from broker.consumers.client_registry import ClientIdentity, latest
 from broker.context import BrokerContext
 from broker.filters.group_filter import SubscriptionDiffersError, normal_filter
 from broker.filters.sql import compile_sql
 from broker.filters.tags import check_subscription_size, is_sql
 from broker.handler_registry import HandledBy, handles
-from broker.runtime.client_registry import ClientIdentity, latest
-from broker.runtime.consumer_activity import Refusal
 from broker.service import Service
 from broker.tasks import Steps
 from broker.topics.catalog import Catalog

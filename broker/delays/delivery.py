@@ -29,6 +29,7 @@ from broker.delays.round_robin import Selection, TopicRoundRobin
 from broker.interfaces import RaftView
 from broker.messages import delays as delay_rules
 from broker.messages.copies import queue_for
+from broker.reading.timer_bodies import TimerBodies
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.timer_commands import (
@@ -38,8 +39,7 @@ from broker.replicated.timer_commands import (
     deliver_prefix,
     encode_cancel,
 )
-from broker.runtime.time_slices import READ_S, until_deadline
-from broker.runtime.timer_bodies import TimerBodies
+from broker.scheduling.time_slices import READ_S, until_deadline
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS, TaskHealth
 from dledger.clock import Clock

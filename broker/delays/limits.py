@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from broker.capacity.usage import Usage
 from broker.messages.fair_share import Shortage
-from broker.runtime.usage import Usage
 from dledger.codes import Refusal
 from dledger.errors import FlowControlError
 from dledger.resources import Resource

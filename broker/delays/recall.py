@@ -9,8 +9,8 @@ from broker.access.permissions import PUB, on_topic
 from broker.context import BrokerContext
 from broker.delays.delivery import TimerDelivery
 from broker.handler_registry import HandledBy, handles
+from broker.reading.message_reader import MessageReader
 from broker.replicated.recalls import was_recalled
-from broker.runtime.message_reader import MessageReader
 from dledger.access.audit import EXT_OPERATION
 from dledger.codes import LANGUAGE, RETRY_PREFIX, Permission
 from dledger.codes import RequestCode as Code

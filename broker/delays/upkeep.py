@@ -19,7 +19,7 @@ from broker.delays.comparison import TimerComparison
 from broker.delays.delivery import COMMAND_BYTES_MAX, TIMERS_PER_COMMAND
 from broker.replicated.feature_levels import Level
 from broker.replicated.timer_commands import TimerMoveBuilder
-from broker.runtime.time_slices import until_deadline
+from broker.scheduling.time_slices import until_deadline
 from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError, StoreError
 from store.state.timer_rows import DamagedTimerError

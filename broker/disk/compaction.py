@@ -27,7 +27,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import MoveIds
 from broker.replicated.move_command import MESSAGE_HEAD, MoveBuilder, MovedMessage
 from broker.replicated.timer_commands import TimerMoveBuilder
-from broker.runtime.time_slices import until_deadline
+from broker.scheduling.time_slices import until_deadline
 from dledger.errors import DiskFullError, StoreError
 from store.state import keys
 from store.state.index_buffer import Queue

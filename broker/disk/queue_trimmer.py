@@ -8,6 +8,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence, Set
 from typing import Final, NamedTuple
 
+from broker.activity.consumer_activity import GroupQueue
 from broker.context import BrokerContext
 from broker.disk.queue_walk import Submit
 from broker.messages.retention_policy import policy_of
@@ -15,7 +16,6 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.metadata_commands import TrimQueues
 from broker.replicated.unfinished_jobs import first_job
-from broker.runtime.consumer_activity import GroupQueue
 from broker.topics.automatic_attributes import changing_topics
 from broker.topics.consumption import Consumption
 from broker.topics.history_recorder import HistoryRecorder

@@ -43,8 +43,8 @@ from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import commands
 from broker.replicated.group_clock import complete_by
 from broker.replicated.unfinished_jobs import abandoned_before_ms, first_job
-from broker.runtime.background_reads import background_reads
-from broker.runtime.time_slices import paced
+from broker.scheduling.background_reads import background_reads
+from broker.scheduling.time_slices import paced
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from broker.topics.owed_rows import owed_by_all_parents

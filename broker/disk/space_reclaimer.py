@@ -30,7 +30,7 @@ from broker.disk.eviction import (
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.queue_positions import QueuePositions
 from broker.disk.queue_walk import skipping_on_error
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from store.state.index_buffer import Queue
 
 CREDIT_BYTES_MAX: Final = 1 << 30  # sends may have to wait while this much is moved

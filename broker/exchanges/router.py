@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker.append.fence import RetiredError
 from broker.context import BrokerContext
 from broker.messages.copies import copy_of
 from broker.messages.envelopes import Routing, addressed_copy, is_selected, routing_of
@@ -32,8 +33,7 @@ from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ack
 from broker.replicated.pop_table import RunKey, pack_bits
-from broker.runtime.fence import RetiredError
-from broker.runtime.time_slices import until_deadline
+from broker.scheduling.time_slices import until_deadline
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS

@@ -15,13 +15,13 @@ from collections.abc import Sequence
 from typing import cast
 
 from broker.clients.heartbeats import ClientHandlers
+from broker.consumers.client_registry import ClientIdentity
 from broker.filters import tags
 from broker.grpc.authorization import GROUP_IF_NAMED
 from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.lease_renewal import LeaseReporter
 from broker.grpc.message_validation import topic_name
 from broker.grpc.service import ServiceCall, rpc
-from broker.runtime.client_registry import ClientIdentity
 from broker.tasks import finish
 from dledger.clock import Clock
 from dledger.codes import PROTOCOL_VERSION, RequestCode

@@ -39,10 +39,10 @@ from broker.pop.handler import COUNT_MAX, INVISIBLE_MAX_MS
 from broker.pop.request_state import ANY_QUEUE
 from broker.pull.latest_offset import BEFORE_ALL_MS, first_seen_ms, is_kept
 from broker.pull.long_polls import LongPolls
+from broker.reading.numbering import Numbering
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import RunKey, queue_key, queue_row, runs_by_time, valid_cursor
-from broker.runtime.numbering import Numbering
 from dledger.codes import EXT_OUTCOME, OUTCOME_UNKNOWN, RequestCode, ResponseCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, FilterType, QueuePermission

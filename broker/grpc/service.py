@@ -20,7 +20,7 @@ from broker.grpc.authorization import CallAuthorizer, CallRequirement, user_of
 from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.remoting_requests import RemotingResponse, Request, ResponseCallback, new_request
 from broker.grpc.statuses import status_of
-from broker.runtime.scheduler import Scheduler
+from broker.scheduling.scheduler import Scheduler
 from broker.task_health import FATAL_ERRORS
 from broker.tasks import Steps, Tasks, await_callback
 from dledger.access.policies import RequiredPermission

@@ -16,6 +16,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.jobs.group_jobs import GroupJobs, JobQueue
 from broker.pop.handler import INVISIBLE_MAX_MS
+from broker.reading.message_reader import MessageReader
 from broker.replicated import pop_table
 from broker.replicated.attempts import Phase
 from broker.replicated.commands import encode_entry
@@ -23,7 +24,6 @@ from broker.replicated.feature_levels import Level, LevelTooLowError
 from broker.replicated.pop_commands import Change, ChangeVisibility
 from broker.replicated.pop_discards import DiscardJobs
 from broker.replicated.pop_table import RunKey
-from broker.runtime.message_reader import MessageReader
 from dledger.attributes import check_unprotected
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError

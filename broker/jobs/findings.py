@@ -8,7 +8,7 @@ from broker import system_topics
 from broker.context import BrokerContext
 from broker.jobs.group_jobs import GroupJobs
 from broker.monitoring.viewer import Viewer
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from dledger.findings import Finding, Kind, Level
 
 FAILURES_MIN: Final = 5

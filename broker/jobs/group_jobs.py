@@ -12,7 +12,7 @@ from broker import system_topics
 from broker.context import BrokerContext
 from broker.replicated import pop_table
 from broker.replicated.pop_table import RunKey
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.jobs import JobError
 

@@ -11,12 +11,14 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker.access.permissions import SEE, SUB, USE, checks, of_topic, on_group
+from broker.activity.consumer_activity import GroupQueue, Pop
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.jobs.group_jobs import GroupJobs, JobQueue
 from broker.monitoring.backlogs import Backlogs, dead_letter_count
 from broker.pop.selection import RUNS_MAX
 from broker.pull.admission import is_paused
+from broker.reading.message_reader import MessageReader
 from broker.replicated.attempts import Phase
 from broker.replicated.pop_table import (
     RunKey,
@@ -25,10 +27,8 @@ from broker.replicated.pop_table import (
     run_row,
     unpack_bits,
 )
-from broker.runtime.background_reads import background_reads
-from broker.runtime.consumer_activity import GroupQueue, Pop
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.time_slices import paced
+from broker.scheduling.background_reads import background_reads
+from broker.scheduling.time_slices import paced
 from dledger.codes import RequestCode as Code
 from dledger.errors import StoreError
 from dledger.jobs import Ending

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Final
 
 from broker.access.permissions import SUB, on_group, on_topic
+from broker.activity.consumer_activity import GroupQueue
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.lite.ready_topics import EVERYONE, ReadyTopics
@@ -38,9 +39,8 @@ from broker.replicated.lite_commands import LitePop, LitePopped, is_blocked, lit
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, InFlight, LiteTable
 from broker.replicated.pop_leases import holder_of
 from broker.replicated.pop_table import RunKey
-from broker.runtime.alarm import Alarm
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.waiting_requests import WaitingRequest
+from broker.scheduling.alarm import Alarm
+from broker.scheduling.waiting_requests import WaitingRequest
 from broker.service import Service
 from broker.topics.catalog import Catalog
 from dledger.codes import EXT_CRASHES, ResponseCode

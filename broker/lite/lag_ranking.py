@@ -16,9 +16,9 @@ from typing import Final
 
 from broker.context import BrokerContext
 from broker.lite.reports import LiteReport
+from broker.reading.message_reader import MessageReader
 from broker.replicated.lite_table import LiteTable
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.time_slices import until_deadline
+from broker.scheduling.time_slices import until_deadline
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.lite_reports import LiteLagList
 

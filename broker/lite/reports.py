@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from broker.context import BrokerContext
 from broker.messages.lite_rules import group_rules, keeps_for_all_groups
+from broker.reading.message_reader import MessageReader
 from broker.replicated.lite_commands import lite_name
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, InFlight, LiteTable, Progress, TopicRow
 from broker.replicated.pop_leases import holder_of
 from broker.replicated.pop_table import runs_of_queue
-from broker.runtime.message_reader import MessageReader
 from dledger.lite import WILDCARD
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.backlogs import LiteMessage

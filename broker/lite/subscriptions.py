@@ -26,12 +26,12 @@ from broker.messages.lite_rules import (
     not_a_parent,
 )
 from broker.pull.admission import check_group_may_consume, readable_topic
+from broker.reading.message_reader import MessageReader
 from broker.replicated.commands import encode_entry
 from broker.replicated.forced_switch import may_be_outdated
 from broker.replicated.lite_commands import ChangeSubscriptions
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, Subscription
 from broker.replicated.pop_leases import holder_of
-from broker.runtime.message_reader import MessageReader
 from broker.service import Service
 from broker.topics.catalog import Catalog
 from dledger import lite

@@ -33,10 +33,10 @@ from broker.lite.lag_ranking import rank_lags
 from broker.lite.reports import Lag, LiteReport
 from broker.lite.subscriptions import LiteSubscriptions
 from broker.messages.lite_rules import expiration_ms, group_rules, not_a_parent
+from broker.reading.message_reader import MessageReader
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, TopicRow
 from broker.replicated.pop_leases import holder_of
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import RequestCode as Code
 from dledger.errors import GroupNotFoundError, InvalidParameterError

@@ -1,1 +1,1 @@
-"""Rules for delayed, transactional, prioritized and dead-lettered messages. No I/O."""
+"""Rules for messages and topics, such as delays, priorities, dead letters and shares. No I/O."""

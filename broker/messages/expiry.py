@@ -2,7 +2,7 @@
 
 A message's TTL is its property DL_TTL_MS or else its topic's default. It counts from the message's
 entry into the topic, so for a delayed message from its due time. It limits only the wait for the
-first delivery: retries and dead letters never expire. Ages come from `broker.runtime.message_ages`,
+first delivery: retries and dead letters never expire. Ages come from `broker.reading.message_ages`,
 so a message may expire late, but never early.
 
 Checking a message means reading it, which an ordinary pull avoids. So only topics with a default

@@ -20,11 +20,11 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import copy_of
 from broker.migration.remaining import holds_user_messages, pending
 from broker.other_groups import OtherGroups
+from broker.reading.message_reader import real_topic
 from broker.replicated.commands import encode_commit_offsets
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC
-from broker.runtime.message_reader import real_topic
-from broker.runtime.time_slices import until_deadline
+from broker.scheduling.time_slices import until_deadline
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import MessageRejectedError

@@ -9,6 +9,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from broker.access.permissions import SERVERS
+from broker.activity.consumer_activity import GroupQueue
+from broker.append.fence import FencedError
 from broker.append.kept_share import delayed_room_bytes, grown, room_bytes
 from broker.context import BrokerContext
 from broker.delays.delivery import TimerDelivery
@@ -19,10 +21,8 @@ from broker.messages.expiry import has_ttl, may_expire
 from broker.messages.retention_policy import attributes_to_adopt, keeps_less, policy_of, protections
 from broker.migration.remaining import holds_user_messages
 from broker.other_groups import OtherGroups
+from broker.reading.message_reader import real_topic
 from broker.replicated.messages_command import EncodedMessage
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.fence import FencedError
-from broker.runtime.message_reader import real_topic
 from broker.send.message_ttl import TtlTopics
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from broker.topics.automatic_attributes import adopt_attributes

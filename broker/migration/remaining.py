@@ -15,7 +15,7 @@ from broker.messages.retention_policy import policy_of
 from broker.replicated import pending_outputs
 from broker.replicated.bindings import queues_of
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, transactions_before
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from broker.system_topics import group_of_retry_topic, is_tool_group
 from broker.topics.consumption import Consumption
 from broker.topics.task_queues import TaskQueues

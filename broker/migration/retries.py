@@ -16,6 +16,7 @@ from itertools import groupby
 from typing import Final, NamedTuple, cast
 
 from broker.access.permissions import SERVERS
+from broker.activity.consumer_activity import GroupQueue
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.migration.export import BATCH_BYTES_MAX, BATCH_COUNT_MAX, Exporter
@@ -27,8 +28,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_commands import Ack, AckMessages, Part, Pop, PopBatch, Popped
 from broker.replicated.pop_leases import EndLeases, LeasedRun
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from dledger.codes import RETRY_PREFIX, Permission
 from dledger.codes import RequestCode as Code
 from dledger.errors import DiskFullError, DLedgerError, RequestError

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from broker import system_topics
 from broker.context import BrokerContext
+from broker.reading.message_reader import MessageReader
 from broker.replicated.attempts import Phase
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.pop_table import (
@@ -23,8 +24,7 @@ from broker.replicated.pop_table import (
 )
 from broker.replicated.topic_generations import first_offset
 from broker.replicated.topic_groups import sources_of, waits_for
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from dledger.codes import OWN_GROUP_DECIDED, REPLAY_GROUP, RETRY_PREFIX
 from dledger.errors import DLedgerError
 from dledger.model import ConsumeFrom, MessageModel, TopicConfig

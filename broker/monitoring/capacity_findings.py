@@ -20,9 +20,9 @@ from broker.messages.retention_policy import policy_of
 from broker.monitoring.disk_usage import find_pin
 from broker.monitoring.finding_texts import amount_of, describe_pin, some_topics
 from broker.monitoring.viewer import Viewer
+from broker.reading.message_reader import MessageReader
 from broker.replicated import feature_levels
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from broker.system_topics import is_system_group
 from broker.topics.consumption import Consumption, paused_topics
 from dledger.codes import DEAD_LETTER_PREFIX, GROUP_TOPIC_PREFIXES

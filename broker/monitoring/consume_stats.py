@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from broker import system_topics
 from broker.access.permissions import GET, SEE, USE, checks, of_topic, on_cluster, on_group
+from broker.activity.statistics import Flow, Meter, Rate
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.monitoring.backlogs import consumed_topics, group_offsets, queue_lag
+from broker.reading.message_reader import MessageReader
 from broker.replicated.pop_table import queue_key, retries_by_time, retry_count
 from broker.replicated.topic_groups import waits_for
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.statistics import Flow, Meter, Rate
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from dledger.codes import EXT_HAS_HIDDEN_TOPICS
 from dledger.codes import RequestCode as Code
 from dledger.errors import RequestError

@@ -16,6 +16,8 @@ from msgspec.structs import replace
 
 from broker import system_topics
 from broker.access.permissions import SEE, SEE_ALL, SUB, USE, checks, of_topic, on_group
+from broker.activity.consumer_activity import Refusal
+from broker.consumers.client_registry import latest
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.expiry import is_checked
@@ -29,11 +31,9 @@ from broker.monitoring.backlogs import (
 )
 from broker.monitoring.delivery_holds import DeliveryHolds, DeliveryServices
 from broker.monitoring.queue_progress import QueueProgress
+from broker.reading.message_reader import MessageReader
 from broker.replicated.topic_groups import waits_for
-from broker.runtime.client_registry import latest
-from broker.runtime.consumer_activity import Refusal
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from dledger import findings
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import GROUP_TOPIC_PREFIXES

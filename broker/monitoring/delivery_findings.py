@@ -20,8 +20,8 @@ from broker.monitoring.backlogs import (
 )
 from broker.monitoring.delivery_holds import HEARTBEAT_RECENT_MS, DeliveryHolds, DeliveryServices
 from broker.monitoring.viewer import Viewer
-from broker.runtime.background_reads import background_reads
-from broker.runtime.time_slices import paced
+from broker.scheduling.background_reads import background_reads
+from broker.scheduling.time_slices import paced
 from dledger.codes import OWN_GROUP_DECIDED
 from dledger.errors import RepairPendingError
 from dledger.findings import LONG_MS, REFUSAL_RECENT_MS, Finding, Kind, Level, unknown

@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 
 from broker import system_topics
 from broker.ack_and_send.forwarder import OutputForwarder
+from broker.activity.consumer_activity import GroupQueue
+from broker.consumers.client_registry import Member
 from broker.context import BrokerContext
 from broker.exchanges.router import ExchangeRouter
 from broker.filters.group_filter import EVERYTHING, Filter
@@ -24,14 +26,12 @@ from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import FirstUnconsumed, QueueLag, queue_lag
 from broker.pop.selection import Choice, PopCriteria, QueueView
 from broker.pull.admission import check_may_consume, check_readable, is_paused
+from broker.reading.message_reader import MessageReader
 from broker.replicated import queue_locks
 from broker.replicated.bindings import is_routed
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import is_pending
 from broker.replicated.pop_table import queue_key, queue_row
-from broker.runtime.client_registry import Member
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.message_reader import MessageReader
 from broker.topics.consumption import check_room_for_copy
 from dledger.codes import LANGUAGE
 from dledger.errors import (

@@ -13,8 +13,8 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.retention_risks import retention_ms
 from broker.monitoring.viewer import Viewer
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.time_slices import paced
+from broker.reading.message_reader import MessageReader
+from broker.scheduling.time_slices import paced
 from broker.topics.consumption import Consumption
 from dledger.attribute_types import FOREVER_MS
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP

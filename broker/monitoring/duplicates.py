@@ -10,7 +10,7 @@ from broker.access.permissions import SUB, USE, checks, of_topic
 from broker.context import BrokerContext
 from broker.dedup.table import IdTable, digests_of
 from broker.handler_registry import HandledBy, handles
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from dledger.codes import RequestCode as Code
 from dledger.dedup import ID_LENGTH_MAX
 from dledger.errors import NotLeaderError

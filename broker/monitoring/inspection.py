@@ -18,11 +18,11 @@ from broker.access.permissions import (
     on_topic,
 )
 from broker.clients.heartbeats import connections_of
+from broker.consumers.client_registry import GuardCounts
 from broker.context import BrokerContext
 from broker.filters.tags import subscription_codes
 from broker.handler_registry import HandledBy, handles
-from broker.runtime.client_registry import GuardCounts
-from broker.runtime.message_reader import MessageReader, real_topic
+from broker.reading.message_reader import MessageReader, real_topic
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError, NotFoundError
 from dledger.message import Property, decode_properties, stored_properties

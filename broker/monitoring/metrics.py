@@ -30,6 +30,13 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from broker import system_topics
+from broker.activity.statistics import (
+    LATENCY_BUCKETS_S,
+    Counters,
+    Flow,
+    LatencyHistogram,
+    Statistics,
+)
 from broker.context import BrokerContext
 from broker.dedup.limit import id_limit
 from broker.messages.retention_policy import policy_of
@@ -39,16 +46,9 @@ from broker.monitoring.retention_risks import retention_ms
 from broker.monitoring.standby_lag import standby_lags
 from broker.monitoring.undelivered_findings import unresolved_transactions
 from broker.pull.admission import is_paused
+from broker.reading.message_reader import MessageReader
 from broker.replicated import dedup_table
 from broker.replicated.lite_table import LiteTable
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.statistics import (
-    LATENCY_BUCKETS_S,
-    Counters,
-    Flow,
-    LatencyHistogram,
-    Statistics,
-)
 from broker.task_health import FAILING_AFTER
 from broker.teams.reports import usage_of
 from dledger.model import Role, TopicConfig

@@ -13,7 +13,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import RETRY_REASON
 from broker.replicated.transaction_table import HalfRow, kept_message, transactions_before
-from broker.runtime.background_reads import background_reads
+from broker.scheduling.background_reads import background_reads
 from dledger.codes import TASK_DUE_PROPERTY
 from dledger.codes import RequestCode as Code
 from dledger.errors import OffsetOutOfRangeError

@@ -10,11 +10,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker import system_topics
+from broker.activity.consumer_activity import GroupQueue, Pop
 from broker.context import BrokerContext
 from broker.lite.reports import LiteReport
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import queue_lag
 from broker.monitoring.delivery_holds import DeliveryHolds
+from broker.reading.message_reader import MessageReader
 from broker.replicated.attempts import Phase
 from broker.replicated.bindings import is_routed
 from broker.replicated.history_table import history_of
@@ -32,9 +34,7 @@ from broker.replicated.pop_table import (
     valid_cursor,
 )
 from broker.replicated.topic_generations import first_offset, generation_of
-from broker.runtime.background_reads import background_reads
-from broker.runtime.consumer_activity import GroupQueue, Pop
-from broker.runtime.message_reader import MessageReader
+from broker.scheduling.background_reads import background_reads
 from dledger.codes import Permission
 from dledger.errors import RepairPendingError
 from dledger.jobs import Ending

@@ -11,10 +11,10 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.findings import Source
 from broker.monitoring.viewer import Viewer
+from broker.reading.message_reader import MessageReader
 from broker.replicated.pop_table import queue_key, queue_row, runs_by_time, valid_cursor
 from broker.replicated.unfinished_jobs import ABANDONED_MS
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from broker.topics.consumption import Consumption
 from dledger.codes import EXT_LOSSES_ONLY, REPLAY_GROUP
 from dledger.codes import RequestCode as Code

@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from broker.access.permissions import GET, on_cluster
+from broker.activity.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
 from broker.append.disk_space import DISK_REPORT_FIELD, EXT_DISK_ONLY
 from broker.context import BrokerContext
 from broker.forwarding import Forwarder
@@ -25,7 +26,6 @@ from broker.monitoring.standby_lag import standby_lags
 from broker.replicated.forced_switch import are_offsets_doubted, last_kept_ms
 from broker.replicated.messages_command import stored_at_ms
 from broker.replicated.state_machine import messages_of
-from broker.runtime.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
 from broker.sites.export_files import ExportFiles
 from dledger.codes import PROTOCOL_VERSION
 from dledger.codes import RequestCode as Code

@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
+from broker.capacity.team_usage import HELD
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.disk_usage import find_pin
 from broker.monitoring.finding_texts import amount_of, describe_pin
 from broker.monitoring.viewer import Viewer
+from broker.reading.message_reader import MessageReader
 from broker.replicated import bindings
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.team_usage import HELD
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from broker.send.trace_share import trace_refusal
 from broker.teams.reports import usage_of
 from broker.topics.consumption import Consumption

@@ -15,7 +15,7 @@ from broker.monitoring.capacity_findings import sendable_topics
 from broker.monitoring.disk_usage import find_pin
 from broker.monitoring.finding_texts import describe_pin, some_topics
 from broker.monitoring.viewer import Viewer
-from broker.runtime.message_reader import MessageReader
+from broker.reading.message_reader import MessageReader
 from broker.send.admission import topic_refusal
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.send.unacknowledged import Survey

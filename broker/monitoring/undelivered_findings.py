@@ -14,7 +14,7 @@ from broker.monitoring.pending_messages import half_info
 from broker.monitoring.viewer import Viewer
 from broker.replicated.history_table import deletions
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HalfRow, transactions_before
-from broker.runtime.time_slices import paced
+from broker.scheduling.time_slices import paced
 from dledger.errors import RemoteProtocolError, RepairPendingError
 from dledger.findings import LONG_MS, Finding, Kind, Level
 from dledger.units import format_duration

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from broker.access.permissions import SEE, SUB, USE, on_group, on_topic
+from broker.activity.consumer_activity import GroupQueue
 from broker.clients.crashes import CrashHandlers
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
@@ -16,11 +17,10 @@ from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.pull.admission import check_not_lite, is_behind_rewind
 from broker.pull.latest_offset import SubscriptionTimeHandlers, end_at_subscription
+from broker.reading.message_reader import MessageReader
 from broker.replicated.forced_switch import epoch_of_switch, is_only_rewind
 from broker.replicated.offset_resets import PendingResets, is_fenced, offset_epoch
 from broker.replicated.topic_generations import first_offset
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.message_reader import MessageReader
 from broker.system_topics import reads_whole
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.history_recorder import HistoryRecorder

@@ -6,10 +6,12 @@ import asyncio
 import logging
 
 from broker.access.permissions import MAKE, PIN, SEE, USE, checks, of_topic, on_group, on_topic
+from broker.activity.consumer_activity import GroupQueue
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
+from broker.reading.message_reader import MessageReader
 from broker.replicated.commands import encode_entry
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import Key, PendingResets, ResetOffsets, ResetsFollowed
@@ -25,10 +27,8 @@ from broker.replicated.pop_table import (
     valid_cursor,
 )
 from broker.replicated.topic_groups import ReleaseTopic, has_group_table, waits_for
-from broker.runtime.bulk_changes import PartlyDoneError, change_each
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.time_slices import paced
+from broker.scheduling.bulk_changes import PartlyDoneError, change_each
+from broker.scheduling.time_slices import paced
 from broker.topics.catalog import Catalog
 from broker.topics.consumption import Consumption, awaited_groups, implicit_groups
 from broker.topics.history_recorder import HistoryRecorder, is_skip

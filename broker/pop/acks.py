@@ -21,6 +21,7 @@ from msgspec import field
 
 from broker import system_topics
 from broker.access.permissions import ACKS_IN_BODY, SUB, on_group, on_topic
+from broker.activity.job_statistics import worker_name
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
 from broker.pop.carried_acks import CarriedAcks
@@ -44,7 +45,6 @@ from broker.replicated.pop_table import (
     run_row,
     unpack_bits,
 )
-from broker.runtime.job_statistics import worker_name
 from dledger.codes import EXT_ATTEMPT, EXT_LINGER_MS, EXT_RENEWAL, RETRY_PREFIX, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (

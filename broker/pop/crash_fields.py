@@ -12,7 +12,7 @@ from broker.pop.selection import SelectedMessage
 from broker.replicated.attempts import EXTRA_ATTEMPTS_MAX, crash_count
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_table import RunKey, queue_key, run_row
-from broker.runtime.waiting_requests import WaitingRequest
+from broker.scheduling.waiting_requests import WaitingRequest
 from dledger.codes import EXT_CRASHES, EXT_GIVEN_BACK
 from dledger.message import stored_reconsume_times
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 import msgspec
 
 from broker import system_topics
+from broker.activity.consumer_activity import GroupQueue
 from broker.context import BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
@@ -23,7 +24,6 @@ from broker.replicated import pop_table
 from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, Change, ChangeVisibility, attached_ack
 from broker.replicated.pop_table import pack_bits
-from broker.runtime.consumer_activity import GroupQueue
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.consumption import check_room_for_copy

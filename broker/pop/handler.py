@@ -23,6 +23,7 @@ from random import Random
 from typing import Any, Final
 
 from broker.access.permissions import SUB, on_group, on_topic
+from broker.activity.consumer_activity import GroupQueue
 from broker.clients.heartbeats import CLIENT_ID_LENGTH_MAX
 from broker.context import BrokerContext
 from broker.filters.group_filter import EVERYTHING, normal_filter
@@ -69,15 +70,14 @@ from broker.pull.admission import (
 from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.latest_offset import SubscriptionTimeHandlers, end_at_subscription
 from broker.pull.long_polls import LongPolls
+from broker.reading.message_reader import MessageReader
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.bindings import is_routed
 from broker.replicated.feature_levels import Level
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Part, Pop, Popped
 from broker.replicated.pop_table import RUNS_DROPPED_MAX, RunKey, queue_key, queue_row, retry_count
-from broker.runtime.alarm import Alarm
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.message_reader import MessageReader
+from broker.scheduling.alarm import Alarm
 from broker.service import Service
 from broker.system_topics import reads_whole, retry_topic
 from broker.task_health import FATAL_ERRORS

@@ -43,9 +43,9 @@ from broker.replicated.pop_leases import (
     leased_row,
 )
 from broker.replicated.pop_table import RunKey, RunRow, offsets_of, unpack_bits
-from broker.runtime.alarm import Alarm
-from broker.runtime.repair_wait import retry_during_repair
-from broker.runtime.waiting_requests import WaitingRequest
+from broker.scheduling.alarm import Alarm
+from broker.scheduling.repair_wait import retry_during_repair
+from broker.scheduling.waiting_requests import WaitingRequest
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.codes import EXT_EXTEND_IF_BLOCKED

@@ -7,12 +7,12 @@ from enum import Enum, auto
 from itertools import compress, repeat
 from typing import Final, NamedTuple
 
+from broker.activity.consumer_activity import GroupQueue
+from broker.activity.job_statistics import worker_name
 from broker.context import BrokerContext
 from broker.pop.selection import Choice, PopCriteria, SelectedMessage
 from broker.replicated.pop_table import RunKey
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.job_statistics import worker_name
-from broker.runtime.waiting_requests import WaitingRequest
+from broker.scheduling.waiting_requests import WaitingRequest
 from dledger.model import TopicConfig
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection

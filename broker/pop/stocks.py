@@ -43,7 +43,7 @@ from broker.replicated.pop_table import (
     unpack_bits,
     valid_cursor,
 )
-from broker.runtime.alarm import Alarm
+from broker.scheduling.alarm import Alarm
 from broker.service import Service
 from dledger.errors import DLedgerError, NotLeaderError
 from dledger.message import STOCK_LEASE_MS

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from broker.activity.consumer_activity import Refusal
 from broker.context import BrokerContext
 from broker.replicated.forced_switch import is_only_rewind
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import Key
-from broker.runtime.consumer_activity import Refusal
 from broker.topics.catalog import Catalog
 from dledger.attributes import PAUSED, value_of
 from dledger.codes import Permission

@@ -12,13 +12,13 @@ from functools import partial
 from typing import Final
 
 from broker import system_topics
+from broker.activity.consumer_activity import GroupQueue
 from broker.context import BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
 from broker.messages.expiry import DEAD_LETTER_BYTES_MAX, ExpiryFilter, is_checked
 from broker.messages.retention_policy import policy_of
 from broker.replicated.messages_command import EncodedMessage
-from broker.runtime.consumer_activity import GroupQueue
 from broker.topics.catalog import Catalog, await_created, definite_failure
 from broker.topics.consumption import admit_failed_copies
 from dledger.errors import DLedgerError

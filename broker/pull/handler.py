@@ -20,6 +20,8 @@ from struct import Struct
 from typing import NamedTuple
 
 from broker.access.permissions import SUB, on_group, on_topic
+from broker.activity.consumer_activity import GroupQueue
+from broker.consumers.group_filters import Holdback
 from broker.context import BrokerContext
 from broker.filters.group_filter import EVERYTHING, Filter, SubscriptionDiffersError, normal_filter
 from broker.filters.sql import SqlFilter, compile_sql
@@ -40,12 +42,10 @@ from broker.pull.admission import (
 from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.latest_offset import lost_start
 from broker.pull.long_polls import LongPolls
+from broker.reading.numbering import BASES
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import PendingResets, is_fenced
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.group_filters import Holdback
-from broker.runtime.numbering import BASES
-from broker.runtime.waiting_requests import WaitingRequest
+from broker.scheduling.waiting_requests import WaitingRequest
 from broker.service import Service
 from broker.system_topics import is_tool_group
 from broker.task_health import FATAL_ERRORS

@@ -16,14 +16,14 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from broker.access.permissions import SEE, SERVERS, on_group, on_topic
+from broker.activity.consumer_activity import GroupQueue
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
+from broker.reading.message_reader import MessageReader
 from broker.replicated import topic_groups
 from broker.replicated.interim_subscriptions import subscriptions_of
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.message_reader import MessageReader
 from broker.system_topics import is_tool_group, reads_whole
 from broker.topics.consumption import awaited_groups
 from broker.topics.subscribers import Subscribers

@@ -20,8 +20,8 @@ from functools import partial
 from broker.context import BrokerContext
 from broker.pull.admission import check_may_consume, check_readable
 from broker.replicated.applied_effects import AppliedEffects
-from broker.runtime.alarm import Alarm
-from broker.runtime.waiting_requests import ALL_OFFSETS, WaitingRequest, WaitingTable
+from broker.scheduling.alarm import Alarm
+from broker.scheduling.waiting_requests import ALL_OFFSETS, WaitingRequest, WaitingTable
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError, NotLeaderError, RequestError, TopicNotFoundError

@@ -7,7 +7,7 @@ import asyncio
 from broker.access.permissions import SUB, checks, of_topic, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.runtime.message_reader import MessageReader, real_topic
+from broker.reading.message_reader import MessageReader, real_topic
 from dledger.codes import LANGUAGE
 from dledger.codes import RequestCode as Code
 from dledger.errors import (

@@ -13,14 +13,14 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
+from broker.activity.statistics import Counters
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.repair.exchange import GIVE_UP_AFTER_S, RETRY_S, Exchange, Outcome, write_entries
 from broker.repair.former_log import FormerLog, as_former_log
 from broker.repair.rules import Damage, Offer, proven_entries
 from broker.replicated.feature_levels import Level
-from broker.runtime.background_reads import is_background_read
-from broker.runtime.statistics import Counters
+from broker.scheduling.background_reads import is_background_read
 from broker.task_health import TaskHealth
 from dledger.errors import CorruptRecordError, DiskFullError, RepairPendingError
 from dledger.group_origin import GroupOrigin

@@ -8,9 +8,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from broker.activity.statistics import Counters
 from broker.disk.maintenance_thread import Maintenance
 from broker.repair.repairer import Repairer
-from broker.runtime.statistics import Counters
 from broker.task_health import TaskHealth
 from dledger.errors import CorruptRecordError
 from dledger.raft.node import RaftNode

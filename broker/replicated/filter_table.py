@@ -1,7 +1,7 @@
 """The table of each consumer group's filter for each topic. No I/O.
 
-The leader decides on changes (`broker.runtime.group_filters`); replicas only store the result. Like
-`topic_groups`, the table goes by names, because a group can subscribe before the topic exists.
+The leader decides on changes (`broker.consumers.group_filters`); replicas only store the result.
+Like `topic_groups`, the table goes by names, because a group can subscribe before the topic exists.
 
 Rows in `pop`:
 

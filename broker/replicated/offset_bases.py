@@ -2,7 +2,7 @@
 
 A forced switch or a restore loses the end of the log, and the store assigns the queue offsets of
 the lost messages again. Clients must never see one offset for two messages, so each generation has
-a *base*, which `broker.runtime.numbering` adds to all offsets. The first generation's base is 0.
+a *base*, which `broker.reading.numbering` adds to all offsets. The first generation's base is 0.
 
 A base exceeds the former one by the longest queue, by `GAP` for the lost messages, and by the
 microseconds between the two generations. No queue grows by a message per microsecond, so the time

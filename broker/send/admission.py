@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from broker.append.fence import FencedError, RetiredError
 from broker.append.kept_share import DELAYED, TRANSACTIONS
 from broker.context import BrokerContext
 from broker.delays.limits import check_timer_share
 from broker.messages.envelopes import find_reached_queue
 from broker.messages.retention_policy import policy_of
 from broker.replicated.transaction_table import HALF_TOPIC
-from broker.runtime.fence import FencedError, RetiredError
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.send.encoding import EncodedSend, Origin
 from broker.send.lite_admission import admit_lite

@@ -28,10 +28,10 @@ from broker.messages import dead_letters
 from broker.messages.half_messages import is_half
 from broker.messages.lite_rules import not_a_parent
 from broker.messages.priorities import PRIORITY_ATTRIBUTES, queue_of_priority
+from broker.messages.topic_orders import TopicOrders
+from broker.reading.message_reader import MessageReader
 from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
-from broker.runtime.message_reader import MessageReader
-from broker.runtime.topic_orders import TopicOrders
 from broker.send.admission import Charge, SendAdmission, topic_refusal
 from broker.send.deduplicated import DeduplicatedSends, Send, take_ids
 from broker.send.encoding import EncodedSend, Origin, SendEncoder

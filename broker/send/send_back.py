@@ -9,6 +9,8 @@ from functools import partial
 
 from broker import system_topics
 from broker.access.permissions import SUB, checks, of_topic, on_group
+from broker.activity.consumer_activity import GroupQueue
+from broker.activity.job_statistics import worker_name
 from broker.context import BrokerContext
 from broker.delays.admission import Delays, as_scheduled
 from broker.delays.limits import check_timer_share
@@ -16,10 +18,8 @@ from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
 from broker.messages.delays import Schedule
+from broker.reading.message_reader import MessageReader, real_topic
 from broker.replicated.messages_command import EncodedMessage
-from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.job_statistics import worker_name
-from broker.runtime.message_reader import MessageReader, real_topic
 from broker.send.lite_admission import check_retry
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.consumption import check_room_for_copy

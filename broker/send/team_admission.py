@@ -9,10 +9,10 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final
 
+from broker.capacity.team_usage import TeamQuotaError
 from broker.context import BrokerContext
 from broker.messages.envelopes import find_reached_queue
 from broker.replicated.transaction_table import HALF_TOPIC
-from broker.runtime.team_usage import TeamQuotaError
 from broker.send.encoding import EncodedSend
 from dledger.codes import EXCHANGE_SUFFIX, GROUP_TOPIC_PREFIXES, Refusal
 from dledger.message import Property

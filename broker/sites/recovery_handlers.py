@@ -10,7 +10,7 @@ from typing import Final
 from broker.access.permissions import ADMINISTER, GET, SUB, UPDATE, checks, of_topic, on_cluster
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.runtime.message_reader import MessageReader
+from broker.reading.message_reader import MessageReader
 from broker.sites.export_files import ExportFiles, Line, parse_line
 from dledger.codes import RequestCode as Code
 from dledger.message import decode_stored

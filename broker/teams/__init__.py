@@ -1,1 +1,1 @@
-"""Requests and reports about teams. `broker.runtime.team_usage` enforces their quotas."""
+"""Requests and reports about teams. `broker.capacity.team_usage` enforces their quotas."""

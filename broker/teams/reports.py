@@ -9,9 +9,9 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from broker.access.permissions import ADMINISTER, SEE, SEE_ALL, USE, of_topic
+from broker.activity.statistics import SAMPLE_S, Flow
+from broker.capacity.team_usage import HELD
 from broker.context import BrokerContext
-from broker.runtime.statistics import SAMPLE_S, Flow
-from broker.runtime.team_usage import HELD
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.remoting.bodies.teams import TeamReport
 from dledger.remoting.commands import Command

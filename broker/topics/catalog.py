@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from broker import system_topics as names
 from broker.append.write_gate import WriteGate
+from broker.capacity.team_usage import TeamUsage
 from broker.config import BrokerConfig
 from broker.interfaces import RaftView
 from broker.replicated import commands
 from broker.replicated.topic_generations import generation_of
-from broker.runtime.team_usage import TeamUsage
 from broker.tasks import await_callback
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode

@@ -20,12 +20,12 @@ from itertools import accumulate
 from typing import Final, NamedTuple
 
 from broker import system_topics
+from broker.activity.consumer_activity import GroupQueue
 from broker.append.kept_share import FAILURE_HOLDERS
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.replicated import bindings, topic_groups
 from broker.replicated.topic_groups import has_group_table
-from broker.runtime.consumer_activity import GroupQueue
 from dledger.codes import REPLAY_GROUP, RETRY_PREFIX
 from dledger.errors import DiskFullError
 from dledger.model import TopicConfig

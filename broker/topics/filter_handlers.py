@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from broker.access.permissions import SEE, SUB, UPDATE, USE, on_group, on_topic
+from broker.consumers.client_registry import TOPICS_PER_GROUP_MAX
 from broker.context import BrokerContext
 from broker.filters.group_filter import FILTERS_MAX, Filter, describe, normal_filter, widest
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.feature_levels import Level, LevelTooLowError
-from broker.runtime.client_registry import TOPICS_PER_GROUP_MAX
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
 from dledger.message import validate_group, validate_topic

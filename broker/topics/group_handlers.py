@@ -28,7 +28,7 @@ from broker.replicated.interim_subscriptions import (
     with_subscriptions,
     without_subscriptions,
 )
-from broker.runtime.bulk_changes import PartlyDoneError, change_each
+from broker.scheduling.bulk_changes import PartlyDoneError, change_each
 from broker.task_health import FATAL_ERRORS
 from broker.topics.attributes import (
     AttributeChange,

@@ -12,15 +12,15 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from broker import system_topics
+from broker.activity.consumer_activity import GroupQueue, Period
 from broker.context import BrokerContext
 from broker.filters.group_filter import EVERYTHING, normal_filter, widest
 from broker.filters.tags import is_sql
 from broker.messages.retention_policy import policy_of
+from broker.reading.message_reader import MessageReader
 from broker.replicated.commands import encode_entry
 from broker.replicated.history_table import history_of
 from broker.replicated.offset_resets import ResetOffsets
-from broker.runtime.consumer_activity import GroupQueue, Period
-from broker.runtime.message_reader import MessageReader
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError
 from dledger.model import TopicConfig

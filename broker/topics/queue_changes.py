@@ -24,7 +24,7 @@ from broker.messages.retention_policy import policy_of
 from broker.replicated import commands
 from broker.replicated.topic_generations import generation_of
 from broker.replicated.topic_groups import has_group_table
-from broker.runtime.bulk_changes import PartlyDoneError
+from broker.scheduling.bulk_changes import PartlyDoneError
 from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import check_unchanged
 from broker.topics.consumption import awaited_groups, implicit_groups

@@ -16,13 +16,13 @@ from typing import Final
 
 from broker import system_topics
 from broker.access.permissions import SERVERS
+from broker.consumers.client_registry import TOPICS_PER_GROUP_MAX
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated import topic_groups
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.topic_groups import has_group_table
-from broker.runtime.client_registry import TOPICS_PER_GROUP_MAX
 from broker.service import Service
 from broker.topics.catalog import Catalog
 from dledger.codes import EXT_NO_FORWARD, MAILBOX_GROUP, ResponseCode

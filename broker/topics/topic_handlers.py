@@ -29,10 +29,10 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import check_parent
 from broker.messages.retention_policy import log_limits
+from broker.reading.message_reader import MessageReader
 from broker.replicated.bindings import has_bindings, is_routed
 from broker.replicated.feature_levels import Level, LevelTooLowError
-from broker.runtime.bulk_changes import change_each
-from broker.runtime.message_reader import MessageReader
+from broker.scheduling.bulk_changes import change_each
 from broker.topics.attributes import (
     AttributeChange,
     authorize_deletion,

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Any, Final
 from unittest.mock import MagicMock
 
+from broker.activity.statistics import LatencyHistogram
 from broker.monitoring.metrics import BrokerMetrics
-from broker.runtime.statistics import LatencyHistogram
 from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
 from docs.generators.markdown import join, table

@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from broker.runtime.message_reader import MessageReader
+from broker.reading.message_reader import MessageReader
 from broker.system_topics import CARRIER_TOPICS
 from dledger.errors import CorruptRecordError, DLedgerError, RepairPendingError
 from dledger.message import Message, decode_stored

@@ -18,7 +18,7 @@ from broker.messages import read_budget
 from broker.pop import selection
 from broker.pull import handler
 from broker.replicated import lite_commands
-from broker.runtime import scheduler, time_slices
+from broker.scheduling import scheduler, time_slices
 from broker.topics import queue_changes
 from dledger.client.consumer import lite_subscriptions
 from store.state import index_buffer, index_file, lmdb_env, message_index

@@ -11,7 +11,7 @@ import msgspec
 from broker.disk import indexer
 from broker.disk.compaction import Compactor
 from broker.disk.retention import Retention
-from broker.runtime.message_ages import MessageAges
+from broker.reading.message_ages import MessageAges
 from broker.send.backlog_limits import Backlog
 from broker.topics.consumption import Consumption, Unconsumed
 from dledger.message import stored_store_timestamp

@@ -6,7 +6,7 @@ LIMIT = 256 << 20
 PROGRAM = f"""
 import os
 from broker.monitoring.metrics import host_metrics
-from broker.runtime.statistics import Counters
+from broker.activity.statistics import Counters
 from dledger.tls.config import TlsSection
 
 def metric(name):

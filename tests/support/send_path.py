@@ -6,19 +6,19 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+from broker.activity.statistics import Statistics
 from broker.append.appender import Appender, AppenderConfig
 from broker.append.validation import MessageEncoder
 from broker.append.write_gate import WriteGate
+from broker.capacity.quotas import Quotas
 from broker.config import TimersSection
 from broker.delays.admission import Delays
 from broker.dispatcher import Dispatcher, HandledBy, Route
+from broker.messages.topic_orders import TopicOrders
 from broker.replicated.applied_effects import MessagesApplied
 from broker.replicated.feature_levels import NEWEST
 from broker.replicated.fence import FenceState
-from broker.runtime.quotas import Quotas
-from broker.runtime.scheduler import Scheduler
-from broker.runtime.statistics import Statistics
-from broker.runtime.topic_orders import TopicOrders
+from broker.scheduling.scheduler import Scheduler
 from broker.send.handler import SendHandlers
 from dledger.errors import FlowControlError, LeadershipLostError, MessageRejectedError
 from dledger.message import pack_host

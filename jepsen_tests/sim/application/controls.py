@@ -21,6 +21,7 @@ from broker.admin import peer_reports
 from broker.append.disk_space import GroupSpace
 from broker.append.task_arrivals import TaskArrivals
 from broker.append.write_gate import WriteGate
+from broker.consumers import group_filters
 from broker.delays.admission import Delays
 from broker.disk.space_reclaimer import Eviction, SpaceReclaimer
 from broker.exchanges.handler import BindingHandlers
@@ -30,6 +31,8 @@ from broker.messages.delays import Schedule
 from broker.migration.imports import ImportHandlers
 from broker.other_groups import OlderVersionError
 from broker.pop import handler as pop_handler
+from broker.reading.numbering import Numbering
+from broker.reading.timer_bodies import TimerBodies
 from broker.repair.scrubber import Scrubber
 from broker.replicated import (
     id_ranges,
@@ -39,9 +42,6 @@ from broker.replicated import (
     pop_stocks,
     pop_table,
 )
-from broker.runtime import group_filters
-from broker.runtime.numbering import Numbering
-from broker.runtime.timer_bodies import TimerBodies
 from broker.send import unacknowledged
 from broker.sites import lost_messages
 from broker.topics import topic_handlers

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.replicated.commands import encode_put_topic
-from broker.runtime import time_slices
+from broker.scheduling import time_slices
 from broker.send import unacknowledged
 from broker.send.unacknowledged import Survey, Unacknowledged
 from dledger.attributes import BACKLOG_MESSAGES_MAX

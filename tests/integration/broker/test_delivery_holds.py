@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from broker.activity.consumer_activity import Refusal
 from broker.append.write_gate import WriteGate
 from broker.monitoring import delivery_findings, delivery_holds
 from broker.monitoring.viewer import Viewer
 from broker.pop import selection
+from broker.reading.message_reader import MessageReader
 from broker.replicated.bindings import ChangeBindings
 from broker.replicated.commands import encode_entry
 from broker.replicated.metadata_commands import CommitOffsets, DeleteGroup, PutGroup, PutTopic
 from broker.replicated.queue_locks import LockQueues, UnlockQueues
-from broker.runtime.consumer_activity import Refusal
-from broker.runtime.message_reader import MessageReader
 from cli.diagnosis.causes import moment
 from cli.diagnosis.group_report import report_of
 from cli.diagnosis.pending_messages import PendingMessages
@@ -362,7 +362,7 @@ def test_findings_examine_one_topic_of_a_group_at_a_time(tmp_path, monkeypatch):
 
     events = []
     monkeypatch.setattr(delivery_findings.Backlogs, "of_topic", of_topic)
-    monkeypatch.setattr("broker.runtime.time_slices.SHARED_SLICE_S", 0)
+    monkeypatch.setattr("broker.scheduling.time_slices.SHARED_SLICE_S", 0)
     asyncio.run(run())
     assert events == ["t", "other work", "u", "other work"]
 

@@ -6,8 +6,8 @@ import dataclasses
 
 import pytest
 
+from broker.activity.statistics import Counters
 from broker.forwarding import Forwarder, ForwarderLimits
-from broker.runtime.statistics import Counters
 from broker.tasks import Tasks
 from dledger.codes import RequestCode, ResponseCode
 from dledger.remoting.client import ClientConfig, RemotingClient

@@ -9,16 +9,16 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker.append.validation import MessageEncoder
+from broker.consumers.group_filters import GroupFilters
 from broker.filters.sql import SqlFilter
 from broker.monitoring import consume_stats, metrics
 from broker.pop import retry_sweeper
 from broker.pop.selection import QueueView
+from broker.reading.message_reader import MessageReader
 from broker.replicated import pop_table
 from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Part, PopMessages
 from broker.replicated.pop_table import RUNS_DROPPED_MAX
-from broker.runtime.group_filters import GroupFilters
-from broker.runtime.message_reader import MessageReader
 from dledger import (
     AsyncAdmin,
     AsyncProducer,

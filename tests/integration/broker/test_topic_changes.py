@@ -14,7 +14,7 @@ from broker.offsets.resets import ResetHandlers
 from broker.replicated import topic_generations
 from broker.replicated.commands import encode_entry, encode_put_topic
 from broker.replicated.topic_groups import ReleaseTopic
-from broker.runtime.bulk_changes import PartlyDoneError, change_each
+from broker.scheduling.bulk_changes import PartlyDoneError, change_each
 from broker.topics import queue_changes
 from broker.topics.consumption import Consumption
 from dledger import AsyncAdmin, MessageQueue

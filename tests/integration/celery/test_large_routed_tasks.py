@@ -13,7 +13,7 @@ SERVER = "dledger.testing.server_loader.broker"
 def test_they_are_inflated_once_and_copied_in_steps_in_their_order(monkeypatch):
     router, envelopes, slices = (
         import_module(f"{SERVER}.{name}")
-        for name in ("exchanges.router", "messages.envelopes", "runtime.time_slices")
+        for name in ("exchanges.router", "messages.envelopes", "scheduling.time_slices")
     )
     events, inflate, attached_ack = [], envelopes.inflate, router.attached_ack
     monkeypatch.setattr(slices, "READ_S", 0)

@@ -190,7 +190,7 @@ def test_conditions_of_the_whole_broker_group(monkeypatch):
 
         with monkeypatch.context() as patch:
             patch.setattr(
-                f"{BROKER}.runtime.usage.Usage.refresh",
+                f"{BROKER}.capacity.usage.Usage.refresh",
                 AsyncMock(side_effect=FlowControlError("busy")),
             )
             result = run(cluster, "doctor", "--json")

@@ -37,7 +37,7 @@ exchange, repairer, scrubber, startup = (
 )
 pop, lite, leases, repair_wait = (
     import_module(f"{server_loader.__name__}.broker.{name}")
-    for name in ("pop.handler", "lite.delivery", "pop.leases", "runtime.repair_wait")
+    for name in ("pop.handler", "lite.delivery", "pop.leases", "scheduling.repair_wait")
 )
 
 SETTINGS = {"store": {"segment_bytes": 64 << 10, "tail_cache_bytes": 0}}

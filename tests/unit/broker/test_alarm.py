@@ -5,7 +5,7 @@ import asyncio
 import pytest
 import uvloop
 
-from broker.runtime.alarm import Alarm
+from broker.scheduling.alarm import Alarm
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])

@@ -4,8 +4,8 @@ from typing import NamedTuple
 
 import pytest
 
-from broker.runtime import client_registry as consumers
-from broker.runtime.client_registry import ClientIdentity, ClientRegistry, latest
+from broker.consumers import client_registry as consumers
+from broker.consumers.client_registry import ClientIdentity, ClientRegistry, latest
 from dledger.errors import FlowControlError, InvalidParameterError
 
 KIND = ("CONSUME_PASSIVELY", "CLUSTERING", "CONSUME_FROM_LAST_OFFSET")

@@ -1,7 +1,7 @@
 """Tests for the broker's record of consumer activity: pops and offset commits."""
 
+from broker.activity.consumer_activity import Activity, GroupQueue
 from broker.replicated.pop_table import RunKey
-from broker.runtime.consumer_activity import Activity, GroupQueue
 
 QUEUE = GroupQueue("g", "t", 0)
 

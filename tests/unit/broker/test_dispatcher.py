@@ -6,7 +6,7 @@ import inspect
 import pytest
 
 from broker.dispatcher import Dispatcher, HandledBy, Route
-from broker.runtime.scheduler import Scheduler
+from broker.scheduling.scheduler import Scheduler
 from broker.tasks import Tasks
 from dledger.errors import (
     Corruption,

@@ -1,6 +1,6 @@
 """The bounds on the duplicates that a leader remembers."""
 
-from broker.runtime.dropped_duplicates import PER_TOPIC_MAX, TOTAL_MAX, DroppedDuplicates
+from broker.activity.dropped_duplicates import PER_TOPIC_MAX, TOTAL_MAX, DroppedDuplicates
 from dledger.remoting.bodies.duplicates import DroppedDuplicate
 
 ONE = DroppedDuplicate(

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from broker.append.deduplication import MessageIdDeduplicator
+from broker.messages.topic_orders import TopicOrders
 from broker.replicated.messages_command import EncodedMessage
-from broker.runtime.topic_orders import TopicOrders
 from broker.send.grpc_fast_path import GrpcFastPath, SingleMessage
 from tests.unit.broker.test_appender import TOPIC, run_pending, scripted
 

@@ -4,9 +4,9 @@ import itertools
 
 import pytest
 
-from broker.runtime import member_history
-from broker.runtime.client_registry import ClientIdentity, ClientRegistry
-from broker.runtime.member_history import MemberHistories
+from broker.consumers import member_history
+from broker.consumers.client_registry import ClientIdentity, ClientRegistry
+from broker.consumers.member_history import MemberHistories
 from dledger.member_events import Change, MemberEvent, MemberHistory, crash_loop
 
 

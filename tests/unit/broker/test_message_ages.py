@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from broker.runtime.message_ages import AGE_ERROR_MAX, MARKS_MAX, ApplyTimes
+from broker.reading.message_ages import AGE_ERROR_MAX, MARKS_MAX, ApplyTimes
 
 
 def test_an_entry_has_the_first_time_that_covers_it():

@@ -11,6 +11,7 @@ from broker.backup.manifest import Cut
 from broker.backup.replay import replaying
 from broker.backup.restore import restore_replica
 from broker.cluster.raft_setup import restore_commands
+from broker.reading.numbering import Numbering
 from broker.replicated import id_ranges, lite_commands, topic_groups
 from broker.replicated.commands import (
     encode_commit_offsets,
@@ -23,7 +24,6 @@ from broker.replicated.lite_table import LiteTable
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
 from broker.replicated.move_command import MoveBuilder, MovedMessage
 from broker.replicated.state_machine import BrokerStateMachine
-from broker.runtime.numbering import Numbering
 from dledger.message import Property, decode_stored, encode_properties, encode_stored
 from dledger.model import TopicConfig
 from store.log.commit_log import CommitLog

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 
-from broker.runtime.quotas import PullQuotaExceededError, QuotaExceededError, Quotas
+from broker.capacity.quotas import PullQuotaExceededError, QuotaExceededError, Quotas
 from dledger.attributes import ATTRIBUTES, QUOTA_BYTES, QUOTA_MESSAGES
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.model import GroupConfig, TopicConfig

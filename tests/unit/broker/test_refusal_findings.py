@@ -15,7 +15,17 @@ from dledger.findings import Kind
 
 ROOT = Path(__file__).parents[3]
 # The send path is these modules, and those of the broker that `broker/send/` imports.
-SEND_PATH = ("send/*.py", "append/*.py", "dedup/*.py", "runtime/*.py", "admin/creation_guard.py")
+SEND_PATH = (
+    "send/*.py",
+    "append/*.py",
+    "dedup/*.py",
+    "scheduling/*.py",
+    "reading/*.py",
+    "capacity/*.py",
+    "consumers/*.py",
+    "activity/*.py",
+    "admin/creation_guard.py",
+)
 
 # A missing leader has `Kind.LEADER`. The others are not refusals.
 UNLISTED = re.compile(r"\b(NotLeader|Invariant|Config|Value|Type|PrefetchNeeded)Error\(")
@@ -33,13 +43,13 @@ MODULES = {
     "messages/half_messages.py": REQUEST,
     "messages/lite_rules.py": REQUEST,
     "messages/priorities.py": REQUEST,
-    "runtime/bulk_changes.py": NO_SEND,
-    "runtime/client_registry.py": NO_SEND,
-    "runtime/group_filters.py": NO_SEND,
-    "runtime/numbering.py": NO_SEND,
-    "runtime/timer_bodies.py": NO_SEND,
-    "runtime/usage_meters.py": NO_SEND,
-    "runtime/waiting_requests.py": NO_SEND,
+    "scheduling/bulk_changes.py": NO_SEND,
+    "consumers/client_registry.py": NO_SEND,
+    "consumers/group_filters.py": NO_SEND,
+    "reading/numbering.py": NO_SEND,
+    "reading/timer_bodies.py": NO_SEND,
+    "capacity/usage_meters.py": NO_SEND,
+    "scheduling/waiting_requests.py": NO_SEND,
     "send/reply.py": NO_SEND,
     "send/send_back.py": NO_SEND,
     "topics/clearance.py": REQUEST,
@@ -74,10 +84,10 @@ FUNCTIONS = {
     "forwarding.py:_attempt": [Kind.LEADER],
     "forwarding.py:forward": [Kind.CLIENTS] * 2,
     "replicated/feature_levels.py:check_level": [Kind.VERSIONS],
-    "runtime/quotas.py:check_pull": [NO_SEND],
-    "runtime/quotas.py:check_send": [REQUEST, Kind.RATE_QUOTA],
-    "runtime/team_usage.py:creation_refusal": [Kind.TEAM_QUOTA],
-    "runtime/team_usage.py:send_refusal": [Kind.TEAM_QUOTA],
+    "capacity/quotas.py:check_pull": [NO_SEND],
+    "capacity/quotas.py:check_send": [REQUEST, Kind.RATE_QUOTA],
+    "capacity/team_usage.py:creation_refusal": [Kind.TEAM_QUOTA],
+    "capacity/team_usage.py:send_refusal": [Kind.TEAM_QUOTA],
     "send/admission.py:_check_size": [REQUEST],
     "send/admission.py:topic_refusal": [REQUEST, Kind.READ_ONLY, Kind.FENCED, Kind.FENCED],
     "send/backlog_limits.py:check": [Kind.KEPT_DISK, Kind.KEPT_DISK, Kind.BACKLOG],
@@ -102,7 +112,7 @@ FUNCTIONS = {
     "topics/catalog.py:await_created": [RACE],
     "topics/catalog.py:check_capacity": [Kind.TOPICS],
     "topics/catalog.py:group_refusal": [Kind.NO_GROUP],
-    "runtime/job_statistics.py:failed": [NO_SEND],
+    "activity/job_statistics.py:failed": [NO_SEND],
     "topics/catalog.py:definite_failure": [RACE],
     "transactions/service.py:_check_ended": [NO_SEND] * 2,
     "transactions/service.py:_check_immunity": [NO_SEND],

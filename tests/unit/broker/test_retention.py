@@ -10,7 +10,9 @@ from typing import Any, NoReturn
 
 import pytest
 
+from broker.activity.statistics import Counters
 from broker.append.write_gate import WriteGate
+from broker.capacity.usage import Usage
 from broker.disk import snapshot_scheduler
 from broker.disk.disk_budget import DiskBudget
 from broker.disk.follower_retention import FollowerRetention
@@ -29,8 +31,6 @@ from broker.replicated.feature_levels import NEWEST
 from broker.replicated.group_clock import GroupClock, apply_time
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.timer_commands import deliver_prefix
-from broker.runtime.statistics import Counters
-from broker.runtime.usage import Usage
 from broker.task_health import TaskHealth
 from dledger.errors import DiskFullError, OffsetOutOfRangeError
 from dledger.model import TopicConfig

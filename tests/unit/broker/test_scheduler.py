@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.runtime.scheduler import (
+from broker.scheduling.scheduler import (
     HALF_LIFE_S,
     PATIENCE_S,
     PAUSE_RATIO,

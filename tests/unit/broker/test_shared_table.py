@@ -4,11 +4,12 @@ import itertools
 
 import pytest
 
+from broker.activity import dropped_duplicates, job_statistics, statistics
+from broker.activity.consumer_activity import Activity, GroupQueue
 from broker.clients import crash_table
+from broker.consumers import member_history
+from broker.messages.shared_table import SharedTable
 from broker.replicated.pop_table import RunKey
-from broker.runtime import dropped_duplicates, job_statistics, member_history, statistics
-from broker.runtime.consumer_activity import Activity, GroupQueue
-from broker.runtime.shared_table import SharedTable
 from dledger.member_events import Change
 from tests.support.clocks import ManualClock
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.runtime.statistics import SAMPLE_S, Statistics
+from broker.activity.statistics import SAMPLE_S, Statistics
 
 DAY_MS = 86_400_000
 

@@ -5,7 +5,11 @@ from typing import NamedTuple
 
 import pytest
 
-from broker.runtime.client_registry import ClientIdentity, ClientRegistry, SubscriptionDiffersError
+from broker.consumers.client_registry import (
+    ClientIdentity,
+    ClientRegistry,
+    SubscriptionDiffersError,
+)
 
 KIND = ("CONSUME_PASSIVELY", "CLUSTERING", "CONSUME_FROM_LAST_OFFSET")
 
@@ -54,7 +58,7 @@ def test_the_retry_topic_is_not_a_difference():
 
 
 def test_a_difference_is_logged_once_and_ends_when_the_member_leaves(caplog):
-    caplog.set_level(logging.INFO, "broker.runtime.client_registry")
+    caplog.set_level(logging.INFO, "broker.consumers.client_registry")
     group = Group()
     group.join(1, ("a", "x"))
     for _ in range(3):

@@ -2,7 +2,7 @@
 
 import random
 
-from broker.runtime.message_reader import first_at_or_after
+from broker.reading.message_reader import first_at_or_after
 
 
 def test_time_search_finds_the_first_message_at_or_after_the_time():

@@ -15,13 +15,13 @@ from broker.delays import delivery
 from broker.delays.delivery import TimerDelivery, TimerInFlightError
 from broker.delays.round_robin import TopicRoundRobin
 from broker.messages.delays import DelayRules
+from broker.reading.timer_bodies import TimerBodies
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_delete_topic, encode_put_topic, encode_raise_level
 from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import EncodedMessage, decode_messages
 from broker.replicated.state_machine import BrokerStateMachine, messages_of
 from broker.replicated.timer_commands import TimerMoveBuilder
-from broker.runtime.timer_bodies import TimerBodies
 from broker.system_topics import TIMER_TOPIC
 from broker.task_health import TaskHealth
 from dledger.errors import (

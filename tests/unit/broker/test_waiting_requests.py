@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.runtime.waiting_requests import BUCKET_MS, WaitingRequest, WaitingTable
+from broker.scheduling.waiting_requests import BUCKET_MS, WaitingRequest, WaitingTable
 from dledger.errors import FlowControlError, InvariantError
 
 

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from unittest.mock import AsyncMock, Mock
 
-from broker.runtime.quotas import PullQuotaExceededError, Quotas
+from broker.capacity.quotas import PullQuotaExceededError, Quotas
 from dledger import GroupConfig, MessageQueue, PushConsumerConfig
 from dledger.client.consumer.assigned_queues import AssignedQueues
 from dledger.client.consumer.pull_requests import Puller

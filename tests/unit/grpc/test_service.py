@@ -8,7 +8,7 @@ import pytest
 from broker.grpc.client_adapters import CLIENTS_PER_CONNECTION_MAX, ClientTable
 from broker.grpc.service import GrpcService, rpc
 from broker.grpc.statuses import CallRefusedError
-from broker.runtime.scheduler import Scheduler
+from broker.scheduling.scheduler import Scheduler
 from broker.tasks import Tasks
 from dledger.codes import RequestCode
 from dledger.errors import FlowControlError, InvariantError, LeadershipLostError

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Final
 
-from broker.runtime.scheduler import SHARED_SLICE_S
+from broker.scheduling.scheduler import SHARED_SLICE_S
 from dledger.clock import Clock
 
 READ_S: Final = 0.02  # per event loop iteration

@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
+from broker.capacity.usage import Usage
 from broker.messages.fair_share import is_in_reserve
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.topic_groups import topics_of
-from broker.runtime.usage import Usage
 from broker.service import Service
 from broker.system_topics import is_system_group
 from dledger.codes import Refusal

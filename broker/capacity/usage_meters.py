@@ -1,4 +1,4 @@
-"""Measurement of what the topics hold in the replicated state. See `broker.runtime.usage`."""
+"""Measurement of what the topics hold in the replicated state. See `broker.capacity.usage`."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import ClassVar, Final, NamedTuple
 
 from broker.interfaces import LogView
 from broker.messages.retention_policy import policy_of
+from broker.reading.message_reader import real_topic
 from broker.replicated import id_ranges
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.transaction_table import COPY_AMPLIFICATION, kept_message, open_half
-from broker.runtime.message_reader import real_topic
 from broker.system_topics import CARRIER_TOPICS
 from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError, OffsetOutOfRangeError, StoreError

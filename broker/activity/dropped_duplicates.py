@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from broker.runtime.shared_table import SharedTable, TeamOf, no_team
-from broker.runtime.statistics import KEYS_MAX
+from broker.activity.statistics import KEYS_MAX
+from broker.messages.shared_table import SharedTable, TeamOf, no_team
 from dledger.remoting.bodies.duplicates import DroppedDuplicate
 
 PER_TOPIC_MAX: Final = 1000  # so that one topic cannot displace the duplicates of the others

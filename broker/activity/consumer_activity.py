@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Container, Hashable
 from typing import Final, NamedTuple
 
+from broker.messages.shared_table import SharedTable, TeamOf, no_team
 from broker.replicated.pop_table import RunKey
-from broker.runtime.shared_table import SharedTable, TeamOf, no_team
 
 POPS_MAX: Final = 20_000
 MOVES_MAX: Final = 100_000

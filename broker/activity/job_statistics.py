@@ -10,8 +10,8 @@ from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.shared_table import SharedTable, TeamOf, no_team
+from broker.consumers.client_registry import ClientRegistry
+from broker.messages.shared_table import SharedTable, TeamOf, no_team
 from dledger.clock import Clock
 from dledger.jobs import error_id, printable, printable_traceback
 from dledger.remoting.bodies.jobs import INTERVAL_MS, JobError, Outcomes

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from broker.runtime.shared_table import SharedTable, TeamOf, no_team
+from broker.messages.shared_table import SharedTable, TeamOf, no_team
 from dledger.member_events import Change, MemberEvent, MemberHistory
 
 EVENTS_PER_GROUP_MAX: Final = 200

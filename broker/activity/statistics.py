@@ -20,7 +20,7 @@ from collections.abc import Container, Iterator
 from dataclasses import InitVar, dataclass, field
 from typing import Final, NamedTuple
 
-from broker.runtime.shared_table import SharedTable, TeamOf, no_team
+from broker.messages.shared_table import SharedTable, TeamOf, no_team
 
 SAMPLE_S: Final = 10.0
 KEYS_MAX: Final = 10_000

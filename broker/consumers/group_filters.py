@@ -24,6 +24,7 @@ from itertools import starmap
 from typing import Final
 
 from broker import system_topics
+from broker.consumers.client_registry import TOPICS_PER_GROUP_MAX, ClientRegistry, Member
 from broker.filters.filter_usage import IN_USE_S, FilterUsage
 from broker.filters.group_filter import (
     EVERYTHING,
@@ -42,7 +43,6 @@ from broker.replicated import filter_table
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.topic_groups import is_storable
-from broker.runtime.client_registry import TOPICS_PER_GROUP_MAX, ClientRegistry, Member
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.attributes import GUARD, REFUSE, WARN, value_of

@@ -15,13 +15,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+from broker.capacity.usage_meters import Meter, QueueMeter, RowMeter, TimerMeter, TransactionMeter
 from broker.interfaces import LogView
 from broker.messages.fair_share import Holdings, Shortage, is_in_reserve
 from broker.replicated import dedup_table
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.transaction_table import transactions_before
-from broker.runtime.background_reads import background_reads
-from broker.runtime.usage_meters import Meter, QueueMeter, RowMeter, TimerMeter, TransactionMeter
+from broker.scheduling.background_reads import background_reads
 from broker.service import Service
 from broker.task_health import TaskHealth
 from dledger.model import TopicConfig

@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from broker.consumers.member_history import MemberHistories
 from broker.filters.group_filter import Filter, SubscriptionDiffersError, normal_filter
 from broker.messages.fair_share import exceeds_share
-from broker.runtime.member_history import MemberHistories
-from broker.runtime.shared_table import TeamOf, no_team
+from broker.messages.shared_table import TeamOf, no_team
 from dledger.attributes import GUARD, REFUSE
 from dledger.codes import RETRY_PREFIX
 from dledger.errors import FlowControlError, InvalidParameterError

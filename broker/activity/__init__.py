@@ -1,0 +1,1 @@
+"""The recent traffic of one replica, for metrics and diagnostics."""

@@ -1,0 +1,1 @@
+"""What topics and teams hold of the shared resources, and their quotas."""

@@ -1,1 +1,0 @@
-"""Components that request handlers share. Their state is local to one replica."""
