@@ -186,7 +186,7 @@ async def run(options: argparse.Namespace, directory: str) -> list[float]:
             await asyncio.sleep(0.01)
         topic = TopicConfig(name="bench", read_queue_count=4, write_queue_count=4)
         created = asyncio.get_running_loop().create_future()
-        broker._require().catalog.ensure_topic(topic, lambda *_: created.set_result(None))
+        broker._require().creator.ensure_topic(topic, lambda *_: created.set_result(None))
         await created
         progress = asyncio.Event()
         transports = [Transport(progress) for _ in range(options.connections)]

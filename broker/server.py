@@ -66,7 +66,7 @@ from broker.sites.rejoin import (
 from broker.task_health import TaskHealth
 from broker.tasks import Tasks
 from broker.time_skipping import TimeSkipper
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from broker.topics.consumption import awaited_groups
 from broker.wiring import (
     BrokerNotReadyError,
@@ -404,9 +404,9 @@ class Broker:
         services = self._services
         if services is None:
             return
-        for topic in services.catalog.system_topics():
+        for topic in services.creator.system_topics():
             if services.store.topic(topic.name) is None:
-                services.catalog.ensure_topic_soon(topic)
+                services.creator.ensure_topic_soon(topic)
         services.clients.notify_all()
 
     def on_stopped_serving(self) -> None:
@@ -563,7 +563,7 @@ class Broker:
         self, context: BrokerContext, raft: RaftNode, stores: Stores, installer: Installer
     ) -> Services:
         config, client = self.config, self._clients[""]
-        catalog = Catalog(
+        creator = AutoCreator(
             lambda: context.config,
             stores.store,
             raft,
@@ -591,7 +591,7 @@ class Broker:
             stores,
             installer,
             client=client,
-            catalog=catalog,
+            creator=creator,
             commits=commits,
             forwarder=forwarder,
             shared_address=shared,

@@ -112,7 +112,7 @@ from broker.sites.recovery_handlers import RecoveryHandlers
 from broker.task_health import TaskHealth
 from broker.tasks import Tasks
 from broker.teams.handlers import TeamHandlers
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from broker.topics.deletion_cleanup import DeletionCleanup
 from broker.topics.filter_handlers import FilterHandlers
 from broker.topics.group_handlers import GroupHandlers
@@ -149,7 +149,7 @@ class Services:
     stores: Stores
     installer: Installer
     client: RemotingClient
-    catalog: Catalog
+    creator: AutoCreator
     live: LiveSettings
     topics: TopicChanges
     other_groups: OtherGroups
@@ -293,7 +293,7 @@ def make_services(
     installer: Installer,
     *,
     client: RemotingClient,
-    catalog: Catalog,
+    creator: AutoCreator,
     commits: OffsetCommits,
     forwarder: Forwarder,
     shared_address: SharedAddress,
@@ -312,10 +312,10 @@ def make_services(
     encoder = MessageEncoder(
         cluster_name=config.cluster_name, store_host=store_host, new_unique_key=unique_keys
     )
-    resets = ResetHandlers(context, catalog, reader, commits)
-    subscribers = Subscribers(context, catalog, client)
+    resets = ResetHandlers(context, creator, reader, commits)
+    subscribers = Subscribers(context, creator, client)
     crashes = CrashHandlers(context)
-    clients = ClientHandlers(context, catalog, subscribers, crashes)
+    clients = ClientHandlers(context, creator, subscribers, crashes)
     producers = RemoteProducers(context, clients, client)
     delays = Delays(config.timers, store, context.clock, broker_name=config.broker_name)
     timers = TimerDelivery(
@@ -329,7 +329,7 @@ def make_services(
         on_fatal=context.on_fatal,
     )
     timer_comparison = TimerComparison(context, client)
-    transactions = TransactionService(context, catalog, encoder, producers, store_host=store_host)
+    transactions = TransactionService(context, creator, encoder, producers, store_host=store_host)
     lock_clock = LockClock(store.rows, context.clock)
     raft.add_listener(lock_clock)
     topics = TopicChanges(context, client, lambda: peer_groups.unknown)
@@ -345,23 +345,23 @@ def make_services(
 
     leases = PopLeases(context, on_visibility=on_visibility, redirect=redirect)
     dead_letters = PopDeadLetters(
-        context, catalog, in_flight, store_host=store_host, on_dead_lettered=on_dead_lettered
+        context, creator, in_flight, store_host=store_host, on_dead_lettered=on_dead_lettered
     )
     other_groups = OtherGroups(context, client)
-    imports = ImportHandlers(context, catalog, timers, other_groups, store_host=store_host)
+    imports = ImportHandlers(context, creator, timers, other_groups, store_host=store_host)
     exporter = Exporter(context, other_groups, resets.pending)
     peer_groups: PeerGroups = PeerGroups(
         context,
-        catalog,
+        creator,
         topics,
         other_groups,
         lambda topic_id, queue: exchanges.add(topic_id, queue),
     )
     times = SubscriptionTimeHandlers(context, other_groups, peer_groups.owners, subscribers)
-    lite_subscriptions = LiteSubscriptions(context, catalog, reader)
+    lite_subscriptions = LiteSubscriptions(context, creator, reader)
     lite = LiteDelivery(
         context,
-        catalog,
+        creator,
         lite_subscriptions,
         leases,
         dead_letters,
@@ -370,7 +370,7 @@ def make_services(
     )
     pops = PopHandlers(
         context,
-        catalog,
+        creator,
         reader,
         resets.pending,
         leases,
@@ -393,7 +393,7 @@ def make_services(
         redirect=redirect,
     )
     offsets = OffsetHandlers(
-        context, catalog, commits, reader, resets.pending, times, crashes, redirect=redirect
+        context, creator, commits, reader, resets.pending, times, crashes, redirect=redirect
     )
     others = OtherReplicas(context, client)
     task_queues = TaskQueues(context, peer_groups.owners.is_kept)
@@ -402,7 +402,7 @@ def make_services(
     admission = Admission(context, ids, peers)
     sends = SendHandlers(
         context,
-        catalog,
+        creator,
         encoder,
         delays,
         transactions,
@@ -418,7 +418,7 @@ def make_services(
     )
     pulls = PullHandlers(
         context,
-        catalog,
+        creator,
         offsets.commit_from_pull,
         resets.pending,
         subscribers,
@@ -427,7 +427,7 @@ def make_services(
     outputs = OutputWriter(context, sends)
     output_forwarder = OutputForwarder(context, outputs, other_groups, client)
     deliveries = DeliveryServices(reader, lock_clock, exchanges, output_forwarder)
-    registrar = Registrar(context, catalog, client, config.nameservers, shared_address)
+    registrar = Registrar(context, creator, client, config.nameservers, shared_address)
     raft.on_members_changed = registrar.members_changed
     findings = FindingsHandlers(
         context,
@@ -477,7 +477,7 @@ def make_services(
         sends,
         pulls,
         SendBackHandlers(
-            context, catalog, reader, delays, store_host=store_host, redirect=redirect
+            context, creator, reader, delays, store_host=store_host, redirect=redirect
         ),
         RecallHandlers(context, timers),
         timer_comparison,
@@ -501,7 +501,7 @@ def make_services(
         LockHandlers(context, lock_clock),
         TransactionHandlers(context, transactions),
         resets,
-        AssignmentHandlers(context, catalog, client, clients.shares_changed),
+        AssignmentHandlers(context, creator, client, clients.shares_changed),
         StatisticsHandlers(context, reader),
         InspectionHandlers(context, reader),
         ConsumerStatusHandlers(context, deliveries),
@@ -554,7 +554,7 @@ def make_services(
         stores=stores,
         installer=installer,
         client=client,
-        catalog=catalog,
+        creator=creator,
         live=live,
         topics=topics,
         other_groups=other_groups,

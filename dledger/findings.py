@@ -1,4 +1,4 @@
-"""The catalog of findings, which the brokers, the command line and the console share. No I/O.
+"""The kinds of findings, which the brokers, the command line and the console share. No I/O.
 
 A *finding* describes the current state of a cluster. Its *kind* has a remedy and a manual page.
 """

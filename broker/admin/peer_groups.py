@@ -46,12 +46,12 @@ from broker.replicated.topic_groups import has_group_table
 from broker.scheduling.time_slices import paced
 from broker.system_topics import dead_letter_topic_config
 from broker.task_health import FATAL_ERRORS
+from broker.topics.auto_creation import AutoCreator, await_created
 from broker.topics.automatic_attributes import (
     adopt_attributes,
     is_undecided,
     keep_until_consumed,
 )
-from broker.topics.catalog import Catalog, await_created
 from broker.topics.provisional_exchanges import is_provisional
 from broker.topics.queue_changes import TopicChanges
 from broker.topics.topic_owners import TopicOwners
@@ -104,7 +104,7 @@ class PeerGroups:
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         topics: TopicChanges,
         others: OtherGroups,
         on_bound: Callable[[int, str], None],
@@ -115,7 +115,7 @@ class PeerGroups:
         self.owners = TopicOwners()
         self.creations = OwnCreations(context)
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._topics = topics
         self._others = others
         self._answers: dict[str, Answer] = {}  # the last one of each other broker group
@@ -384,10 +384,10 @@ class PeerGroups:
                 config = replace(config, attributes=attributes)
                 if creates_now:
                     await await_created(
-                        partial(self._catalog.ensure_topic, config), f"topic {name}"
+                        partial(self._creator.ensure_topic, config), f"topic {name}"
                     )
                 else:
-                    self._catalog.ensure_topic_soon(config)
+                    self._creator.ensure_topic_soon(config)
             await adopt_attributes(context, name, attributes, source)
             topic = store.topic(name)
             if has_table and topic is not None and (found.is_kept or name in wanted):

@@ -22,7 +22,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.request_modes import MODES, PULL, ModeRow, SetRequestMode, request_mode
-from broker.topics.catalog import Catalog, await_created
+from broker.topics.auto_creation import AutoCreator, await_created
 from broker.topics.remote_topics import topic_route
 from dledger.allocation import strategy
 from dledger.codes import RETRY_PREFIX, Permission
@@ -58,7 +58,7 @@ class AssignmentHandlers:
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         client: RemotingClient,
         on_mode_set: Callable[[str], None],
     ) -> None:
@@ -68,7 +68,7 @@ class AssignmentHandlers:
         members must request their assignments again.
         """
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._client = client
         self._on_mode_set = on_mode_set
         # By topic, oldest first: the monotonic time of the route query, and the queues.
@@ -136,7 +136,7 @@ class AssignmentHandlers:
 
     async def _ensure_group(self, name: str) -> None:
         """Create a consumer group if it is missing, as the first heartbeat of a member would."""
-        await await_created(partial(self._catalog.ensure_group, name), f"group {name}")
+        await await_created(partial(self._creator.ensure_group, name), f"group {name}")
 
     # --- routes ---------------------------------------------------------------------------------
 

@@ -28,7 +28,7 @@ from broker.filters.tags import check_subscription_size, is_sql
 from broker.handler_registry import HandledBy, handles
 from broker.service import Service
 from broker.tasks import Steps
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from broker.topics.subscribers import Subscribers
 from dledger.attributes import GUARD, REFUSE, value_of
 from dledger.codes import EXT_MAY_WIDEN, EXT_NARROWER, LANGUAGE, RequestCode, ResponseCode
@@ -101,12 +101,12 @@ class ClientHandlers(Service):
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         subscribers: Subscribers,
         crashes: CrashHandlers,
     ) -> None:
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._subscribers = subscribers
         self._crashes = crashes
         self._connections: dict[int, Connection] = {}
@@ -228,7 +228,7 @@ class ClientHandlers(Service):
         if header.consumer_group in self._released and _resumes_by_release(command):
             ids = [_PLACEHOLDER_ID]
         if not ids:
-            self._catalog.check_group(header.consumer_group)
+            self._creator.check_group(header.consumer_group)
             raise GroupOfflineError(f"no consumer for this group, {header.consumer_group}")
         narrower = self._context.filters.narrower_members(header.consumer_group, header.topic)
         ext = {EXT_NARROWER: "\n".join(sorted(narrower))} if narrower else None
@@ -402,19 +402,19 @@ class ClientHandlers(Service):
         store = self._context.store
         group = store.group(consumer.group)
         if group is None:
-            if error := self._catalog.group_refusal(consumer.group):
+            if error := self._creator.group_refusal(consumer.group):
                 # A heartbeat also names the client's groups that read from other broker groups.
                 if any(store.topic(each.topic) for each in consumer.subscriptions):
                     refusal = Refusal(self._context.clock.wall_ms(), "", str(error))
                     self._context.activity.refused(consumer.group, refusal)
                 return False
-            self._catalog.ensure_group_soon(consumer.group)
+            self._creator.ensure_group_soon(consumer.group)
             group = GroupConfig(name=consumer.group)
         if (
             group.retry_queue_count > 0
             and store.topic(system_topics.retry_topic(group.name)) is None
         ):
-            self._catalog.ensure_topic_soon(
+            self._creator.ensure_topic_soon(
                 system_topics.retry_topic_config(group.name, group.retry_queue_count)
             )
         return True

@@ -32,7 +32,7 @@ from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.feature_levels import Level
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from dledger.access.user_sync import SharedUser, encode_users
 from dledger.codes import EXT_CERTIFICATE_DAYS, EXT_ORIGIN, RequestCode, ResponseCode
 from dledger.errors import DLedgerError
@@ -133,7 +133,7 @@ class Registrar(Service):
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         client: RemotingClient,
         nameservers: Sequence[str],
         shared_address: SharedAddress,
@@ -142,14 +142,14 @@ class Registrar(Service):
 
         Args:
             context: The broker context.
-            catalog: Source of the system topics.
+            creator: Source of the system topics.
             client: The client for requests to nameservers.
             nameservers: The nameserver addresses.
             shared_address: The address that moves with leadership. It is included in registrations
                 while this replica listens on it.
         """
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._client = client
         self._shared_address = shared_address
         shared_address.on_changed(self._role_changed)
@@ -430,7 +430,7 @@ class Registrar(Service):
                     self._changed_topics(changed, known, version)
                 ), version
         if self._body is None or self._body[0] != version:
-            topics = registered_topics(self._catalog.system_topics(), self._context.store.topics)
+            topics = registered_topics(self._creator.system_topics(), self._context.store.topics)
             body = RegisterBrokerBody(topics=topics, data_version=version)
             self._body = (version, encode_register_broker(body))
         return self._body[1], version

@@ -13,7 +13,7 @@ from broker.config import TimersSection, parse_levels
 from broker.messages.delays import DelayRules, Schedule
 from broker.replicated.messages_command import EncodedMessage, SendIdentity
 from broker.system_topics import TIMER_TOPIC
-from broker.topics.catalog import NotCreatedYetError
+from broker.topics.auto_creation import NotCreatedYetError
 from dledger.clock import Clock
 from dledger.errors import MessageRejectedError
 from dledger.message import RecallHandle

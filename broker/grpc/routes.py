@@ -25,7 +25,7 @@ from broker.grpc.message_types import accepted_types
 from broker.grpc.message_validation import topic_name
 from broker.grpc.service import ServiceCall, rpc
 from broker.grpc.topic_locations import TopicLocation, TopicLocator
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from dledger.codes import AUTO_CREATE_TOPIC, Permission, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
@@ -133,9 +133,9 @@ _READ, _WRITE = int(Permission.READ), int(Permission.WRITE)
 class GrpcRouteHandlers:
     """Handler for QueryRoute."""
 
-    def __init__(self, context: BrokerContext, catalog: Catalog, groups: TopicLocator) -> None:
+    def __init__(self, context: BrokerContext, creator: AutoCreator, groups: TopicLocator) -> None:
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._groups = groups
 
     @rpc("QueryRoute", pb.QueryRouteRequest, pb.QueryRouteResponse, requires=[TOPIC_IN_USE])
@@ -227,7 +227,7 @@ class GrpcRouteHandlers:
 
     def _auto_created_config(self, name: str) -> TopicConfig:
         """Return the configuration that a topic would get if a send created it."""
-        template = self._catalog.template(AUTO_CREATE_TOPIC)
+        template = self._creator.template(AUTO_CREATE_TOPIC)
         if template is None or self._context.is_system_topic(name):
             raise TopicNotFoundError(f"topic {name} does not exist; create it first")
         count = template.write_queue_count

@@ -57,7 +57,7 @@ def make_service(
     access = None if context.authorizer is None else CallAuthorizer(context.authorizer)
     table = ClientTable(lost, renewal.connection_lost)
     groups = TopicLocator(context, services.client)
-    routes = GrpcRouteHandlers(context, services.catalog, groups)
+    routes = GrpcRouteHandlers(context, services.creator, groups)
     membership = GrpcHeartbeatHandlers(services.clients, table, renewal, context.clock)
     retries = RemoteRetries(context, services.other_groups)
     handler_objects = (

@@ -42,7 +42,7 @@ from broker.replicated.pop_table import RunKey
 from broker.scheduling.alarm import Alarm
 from broker.scheduling.waiting_requests import WaitingRequest
 from broker.service import Service
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from dledger.codes import EXT_CRASHES, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, OffsetOutOfRangeError, RepairPendingError
@@ -122,7 +122,7 @@ class LiteDelivery(Service):
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         subscriptions: LiteSubscriptions,
         leases: PopLeases,
         dead_letters: PopDeadLetters,
@@ -132,7 +132,7 @@ class LiteDelivery(Service):
     ) -> None:
         """`redirect` receives requests that had no effect because leadership was lost."""
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._subscriptions = subscriptions
         self._batcher = batcher
         self._leases = leases
@@ -153,7 +153,7 @@ class LiteDelivery(Service):
         check_lease(header.invisible_ms, min(header.message_count_max, header.per_topic_max))
         group = header.consumer_group
         topic, _ = admit_consumer(context, header.topic, group, header.client_id)
-        check_group(context, self._catalog, group, topic.name)
+        check_group(context, self._creator, group, topic.name)
         pop = _Pop(connection, command, header, topic)
         self._subscriptions.seen(*pop.key, pop.client)
         self.polls.admit(pop, poll_time_ms(context, command, header.poll_ms))

@@ -33,7 +33,7 @@ from broker.replicated.lite_commands import ChangeSubscriptions
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, Subscription
 from broker.replicated.pop_leases import holder_of
 from broker.service import Service
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from dledger import lite
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
@@ -94,9 +94,9 @@ class _Contact:
 class LiteSubscriptions(Service):
     """Handler that changes the subscriptions of lite consumers."""
 
-    def __init__(self, context: BrokerContext, catalog: Catalog, reader: MessageReader) -> None:
+    def __init__(self, context: BrokerContext, creator: AutoCreator, reader: MessageReader) -> None:
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._reader = reader
         # By topic id, consumer group and client.
         self._contacts: dict[tuple[int, str], dict[bytes, _Contact]] = {}
@@ -122,7 +122,7 @@ class LiteSubscriptions(Service):
         context, group = self._context, change.group
         context.gate.check()
         topic, rules = admit_consumer(context, change.topic, group, change.client_id)
-        check_group_may_consume(context, self._catalog, group)
+        check_group_may_consume(context, self._creator, group)
         names = _checked_names(change, rules)
         table, client = LiteTable(context.store.rows, topic.topic_id), holder_of(change.client_id)
         contact = self.seen(topic.topic_id, group, client)

@@ -25,8 +25,8 @@ from broker.reading.message_reader import real_topic
 from broker.replicated.messages_command import EncodedMessage
 from broker.send.message_ttl import TtlTopics
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
+from broker.topics.auto_creation import AutoCreator, await_created
 from broker.topics.automatic_attributes import adopt_attributes
-from broker.topics.catalog import Catalog, await_created
 from broker.topics.consumption import Consumption, check_room_for_copy
 from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.codes import DEAD_LETTER_PREFIX
@@ -57,7 +57,7 @@ class ImportHandlers:
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         timers: TimerDelivery,
         others: OtherGroups,
         *,
@@ -65,7 +65,7 @@ class ImportHandlers:
     ) -> None:
         """Create the handler. `store_host` is the packed address used in offset message IDs."""
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._timers = timers
         self._others = others
         self._store_host = store_host
@@ -245,7 +245,7 @@ class ImportHandlers:
             raise InvalidParameterError(
                 f"topic {config.name} must not be reserved and must have 1 to {limit} queues"
             )
-        await await_created(partial(self._catalog.ensure_topic, config), f"topic {config.name}")
+        await await_created(partial(self._creator.ensure_topic, config), f"topic {config.name}")
 
 
 def _identity(stored: bytes) -> tuple[object, ...]:

@@ -22,7 +22,7 @@ from broker.replicated.forced_switch import epoch_of_switch, is_only_rewind
 from broker.replicated.offset_resets import PendingResets, is_fenced, offset_epoch
 from broker.replicated.topic_generations import first_offset
 from broker.system_topics import reads_whole
-from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.auto_creation import AutoCreator, definite_failure
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.codes import (
     EXT_BY_HAND,
@@ -61,7 +61,7 @@ class OffsetHandlers:
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         commits: OffsetCommits,
         reader: MessageReader,
         resets: PendingResets,
@@ -73,7 +73,7 @@ class OffsetHandlers:
         """`redirect` receives requests that had no effect because leadership was lost."""
         self._redirect = redirect
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._commits = commits
         self._reader = reader
         self._resets = resets
@@ -199,7 +199,7 @@ class OffsetHandlers:
                 self._record_activity(*queue_ref, offset)
 
         self._context.scheduler.charge(6)
-        self._catalog.ensure_group(header.consumer_group, with_group)
+        self._creator.ensure_group(header.consumer_group, with_group)
 
     def _confirm(
         self,

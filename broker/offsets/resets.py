@@ -29,7 +29,7 @@ from broker.replicated.pop_table import (
 from broker.replicated.topic_groups import ReleaseTopic, has_group_table, waits_for
 from broker.scheduling.bulk_changes import PartlyDoneError, change_each
 from broker.scheduling.time_slices import paced
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from broker.topics.consumption import Consumption, awaited_groups, implicit_groups
 from broker.topics.history_recorder import HistoryRecorder, is_skip
 from dledger.access.audit import EXT_OPERATION, EXT_OPERATION_MESSAGE, Operation
@@ -61,13 +61,13 @@ class ResetHandlers:
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         reader: MessageReader,
         commits: OffsetCommits,
     ) -> None:
         self._commits = commits
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._reader = reader
         self._outward = context.numbering.outward
         self._history = HistoryRecorder(context)
@@ -281,7 +281,7 @@ class ResetHandlers:
         }
         self._context.gate.check()
         self._warn_of_new_group(group, topic)
-        self._catalog.ensure_group_soon(group)
+        self._creator.ensure_group_soon(group)
         self._context.scheduler.charge(10 * len(targets))
         self._commits.flush()  # earlier commits must not undo the reset
         events = []
@@ -347,7 +347,7 @@ class ResetHandlers:
 
     def _check_group(self, name: str) -> None:
         validate_group(name)
-        self._catalog.check_group(name)
+        self._creator.check_group(name)
         online = self._context.clients.consumer_group(name)
         if online is not None and online.message_model == "BROADCASTING":
             raise InvalidParameterError(

@@ -25,7 +25,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, Change, ChangeVisibility, attached_ack
 from broker.replicated.pop_table import pack_bits
 from broker.task_health import FATAL_ERRORS
-from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.auto_creation import AutoCreator, definite_failure
 from broker.topics.consumption import check_room_for_copy
 from dledger.errors import DLedgerError
 from dledger.message import decode_stored, reencode_properties
@@ -47,7 +47,7 @@ class PopDeadLetters:
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         kept: PendingChanges,
         *,
         store_host: bytes,
@@ -57,7 +57,7 @@ class PopDeadLetters:
 
         Args:
             context: The broker context.
-            catalog: Creates missing dead-letter topics.
+            creator: Creates missing dead-letter topics.
             kept: The messages with an acknowledgement or visibility change in flight.
             store_host: The packed broker address used in message IDs.
             on_dead_lettered: Called with a topic after one of its messages was dead-lettered,
@@ -65,7 +65,7 @@ class PopDeadLetters:
                 there is capacity again for a message of the topic.
         """
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._kept = kept
         self._store_host = store_host
         self._on_dead_lettered = on_dead_lettered
@@ -152,7 +152,7 @@ class PopDeadLetters:
                 settled(refused)
 
         try:
-            self._catalog.ensure_topic(system_topics.dead_letter_topic_config(group), made)
+            self._creator.ensure_topic(system_topics.dead_letter_topic_config(group), made)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:

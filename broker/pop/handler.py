@@ -81,7 +81,7 @@ from broker.scheduling.alarm import Alarm
 from broker.service import Service
 from broker.system_topics import reads_whole, retry_topic
 from broker.task_health import FATAL_ERRORS
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.access.audit import EXT_OPERATION, Operation
 from dledger.attributes import check_unprotected
@@ -156,7 +156,7 @@ class PopHandlers(Service):
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         reader: MessageReader,
         resets: PendingResets,
         leases: PopLeases,
@@ -175,7 +175,7 @@ class PopHandlers(Service):
         """
         self._acknowledge = acknowledge
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._reader = reader
         self._resets = resets
         self._times = times
@@ -183,7 +183,7 @@ class PopHandlers(Service):
         self._lite_polls = lite_polls
         self._leases = leases
         self._dead_letters = dead_letters
-        self._expired = ExpiredMessages(context, catalog)
+        self._expired = ExpiredMessages(context, creator)
         self._history = HistoryRecorder(context)
         self.polls: LongPolls[PopRequest] = LongPolls(
             context, serve=self._run_woken, respond_empty=self._respond_empty, redirect=redirect
@@ -277,7 +277,7 @@ class PopHandlers(Service):
         """Respond with the undelivered messages that a pop would get, without leasing them."""
         header = command.header(PeekMessageHeader)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
-        check_group(self._context, self._catalog, header.consumer_group, topic.name)
+        check_group(self._context, self._creator, header.consumer_group, topic.name)
         request = PopRequest(connection, command, header.consumer_group, topic)
         request.queue_id = header.queue_id
         request.count_max = max(1, min(header.message_count_max, COUNT_MAX))
@@ -312,7 +312,7 @@ class PopHandlers(Service):
     ) -> PopRequest:
         context = self._context
         topic = readable_topic(context, header.topic, header.queue_id, any_queue=True)
-        check_group(context, self._catalog, header.consumer_group, topic.name)
+        check_group(context, self._creator, header.consumer_group, topic.name)
         check_not_lite(context, topic, header.consumer_group)
         if len(header.attempt_id) > _ATTEMPT_ID_MAX:
             raise InvalidParameterError(f"attemptId exceeds {_ATTEMPT_ID_MAX} characters")

@@ -7,7 +7,7 @@ from broker.context import BrokerContext
 from broker.replicated.forced_switch import is_only_rewind
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import Key
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from dledger.attributes import PAUSED, value_of
 from dledger.codes import Permission
 from dledger.errors import (
@@ -68,19 +68,19 @@ def is_paused(context: BrokerContext, name: str) -> bool:
     return group is not None and PAUSED in group.attributes and value_of(group.attributes, PAUSED)
 
 
-def check_group(context: BrokerContext, catalog: Catalog, name: str, topic: str) -> None:
+def check_group(context: BrokerContext, creator: AutoCreator, name: str, topic: str) -> None:
     """Check that a consumer group may read now, creating it in the background if needed.
 
     Raises:
         PullQuotaExceededError: The group's quota is exhausted.
         DLedgerError: As for `check_group_may_consume`.
     """
-    group = check_group_may_consume(context, catalog, name)
+    group = check_group_may_consume(context, creator, name)
     context.quotas.check_pull(group, context.clock.monotonic(), topic)
 
 
 def check_group_may_consume(
-    context: BrokerContext, catalog: Catalog, name: str
+    context: BrokerContext, creator: AutoCreator, name: str
 ) -> GroupConfig | None:
     """Return a consumer group that may consume, or None if it is being created.
 
@@ -92,10 +92,10 @@ def check_group_may_consume(
     group = context.store.group(name)
     if group is None:
         validate_group(name)
-        if error := catalog.group_refusal(name):
+        if error := creator.group_refusal(name):
             context.activity.refused(name, Refusal(context.clock.wall_ms(), "", str(error)))
             raise error
-        catalog.ensure_group_soon(name)
+        creator.ensure_group_soon(name)
     else:
         check_may_consume(group)
     return group

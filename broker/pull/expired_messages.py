@@ -19,7 +19,7 @@ from broker.messages.copies import copy_of
 from broker.messages.expiry import DEAD_LETTER_BYTES_MAX, ExpiryFilter, is_checked
 from broker.messages.retention_policy import policy_of
 from broker.replicated.messages_command import EncodedMessage
-from broker.topics.catalog import Catalog, await_created, definite_failure
+from broker.topics.auto_creation import AutoCreator, await_created, definite_failure
 from broker.topics.consumption import admit_failed_copies
 from dledger.errors import DLedgerError
 from dledger.message import decode_stored, pack_host, reencode_properties
@@ -35,9 +35,9 @@ REASON: Final = "expired"
 class ExpiredMessages:
     """Source of expiry filters for scans, and handler of the messages that they reject."""
 
-    def __init__(self, context: BrokerContext, catalog: Catalog) -> None:
+    def __init__(self, context: BrokerContext, creator: AutoCreator) -> None:
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
 
     def filter_for(
         self, group: str, topic: TopicConfig | None, *, is_pop: bool = False
@@ -86,7 +86,7 @@ class ExpiredMessages:
         Durability: committed on a majority on return.
         """
         self._context.gate.check()
-        ensure = partial(self._catalog.ensure_topic, system_topics.dead_letter_topic_config(group))
+        ensure = partial(self._creator.ensure_topic, system_topics.dead_letter_topic_config(group))
         health, instance = self._context.tasks.health, f"consumer group {group}"
         try:
             letters = await await_created(ensure, "the dead-letter topic")

@@ -49,7 +49,7 @@ from broker.scheduling.waiting_requests import WaitingRequest
 from broker.service import Service
 from broker.system_topics import is_tool_group
 from broker.task_health import FATAL_ERRORS
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from broker.topics.history_recorder import is_skip
 from broker.topics.subscribers import Subscribers
 from dledger.codes import EXT_FORWARDED, EXT_UNFINISHED, PullFlag, ResponseCode
@@ -279,7 +279,7 @@ class PullHandlers(Service):
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         commit_offset: Callable[[str, str, int, int], None],
         resets: PendingResets,
         subscribers: Subscribers,
@@ -292,12 +292,12 @@ class PullHandlers(Service):
         carries an offset commit. `store_host` is this replica's packed address.
         """
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._commit_offset = commit_offset
         self._resets = resets
         self._subscribers = subscribers
         self._store_host = store_host
-        self._expired = ExpiredMessages(context, catalog)
+        self._expired = ExpiredMessages(context, creator)
         self.polls: LongPolls[Pull] = LongPolls(
             context, serve=self._rerun, respond_empty=self._respond_empty
         )
@@ -710,7 +710,7 @@ class PullHandlers(Service):
 
     def _admit(self, connection: Connection, command: Command, header: PullMessageHeader) -> Pull:
         topic = readable_topic(self._context, header.topic, header.queue_id)
-        check_group(self._context, self._catalog, header.consumer_group, topic.name)
+        check_group(self._context, self._creator, header.consumer_group, topic.name)
         check_not_lite(self._context, topic, header.consumer_group)
         pull = Pull(connection, command, header, topic)
         limits = self._context.config.limits

@@ -37,7 +37,7 @@ from broker.send.deduplicated import DeduplicatedSends, Send, take_ids
 from broker.send.encoding import EncodedSend, Origin, SendEncoder
 from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
 from broker.tasks import Steps, finish
-from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.auto_creation import AutoCreator, definite_failure
 from broker.topics.clearance import Clearance
 from broker.transactions.service import TransactionService, half_topic_config
 from dledger.codes import (
@@ -160,7 +160,7 @@ class SendHandlers:
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         encoder: MessageEncoder,
         delays: Delays,
         transactions: TransactionService,
@@ -179,7 +179,7 @@ class SendHandlers:
         had no effect because this replica lost leadership.
         """
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._check_creation = check_creation
         self._delays = delays
         self._transactions = transactions
@@ -272,9 +272,9 @@ class SendHandlers:
                 return
             try:
                 self._context.team_usage.check_creation(Quota.TOPICS, [name], is_output=is_output)
-                is_new = not self._catalog.is_creating(name)
+                is_new = not self._creator.is_creating(name)
                 former = clearance.restored(self._context, command, "a send") if is_new else None
-                self._catalog.ensure_topic(former or config, created, clearance.groups)
+                self._creator.ensure_topic(former or config, created, clearance.groups)
             except InvariantError:
                 raise
             except DLedgerError as refused:
@@ -587,7 +587,7 @@ class SendHandlers:
             if self._context.store.group(group) is None:
                 raise GroupNotFoundError(f"subscription group {group} does not exist")
             return system_topics.dead_letter_topic_config(group)
-        template = self._catalog.template(header.default_topic)
+        template = self._creator.template(header.default_topic)
         if template is None or self._context.is_system_topic(name):
             raise TopicNotFoundError(f"topic[{name}] not exist, apply first please!")
         if _property_of(Property.LITE_TOPIC, header, batch):

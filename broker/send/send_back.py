@@ -21,7 +21,7 @@ from broker.messages.delays import Schedule
 from broker.reading.message_reader import MessageReader, real_topic
 from broker.replicated.messages_command import EncodedMessage
 from broker.send.lite_admission import check_retry
-from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.auto_creation import AutoCreator, definite_failure
 from broker.topics.consumption import check_room_for_copy
 from dledger.access.audit import EXT_OPERATION, Operation
 from dledger.codes import EXT_DEAD, EXT_TRACEBACK, Refusal
@@ -58,7 +58,7 @@ class SendBackHandlers:
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         reader: MessageReader,
         delays: Delays,
         *,
@@ -71,7 +71,7 @@ class SendBackHandlers:
         had no effect because this replica lost leadership.
         """
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._reader = reader
         self._delays = delays
         self._store_host = store_host
@@ -156,7 +156,7 @@ class SendBackHandlers:
                 self._fail(connection, command, refused)
 
         if topic is None:
-            self._catalog.ensure_topic(_config_of(back, group), created)
+            self._creator.ensure_topic(_config_of(back, group), created)
         else:
             encoded = self._encode(stored, back, header, topic)
             self._append(connection, command, encoded, record)

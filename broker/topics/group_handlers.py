@@ -37,8 +37,8 @@ from broker.topics.attributes import (
     check_values,
     without_signs,
 )
+from broker.topics.auto_creation import check_capacity
 from broker.topics.automatic_attributes import latest_group
-from broker.topics.catalog import check_capacity
 from broker.topics.initial_offsets import delete_topic
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.attributes import Owner, check_unprotected

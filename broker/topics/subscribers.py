@@ -24,7 +24,7 @@ from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.topic_groups import has_group_table
 from broker.service import Service
-from broker.topics.catalog import Catalog
+from broker.topics.auto_creation import AutoCreator
 from dledger.codes import EXT_NO_FORWARD, MAILBOX_GROUP, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import NotLeaderError
@@ -54,9 +54,11 @@ class _Pending:
 class Subscribers(Service):
     """Recorder of the subscriptions that this replica, or a follower, has seen."""
 
-    def __init__(self, context: BrokerContext, catalog: Catalog, client: RemotingClient) -> None:
+    def __init__(
+        self, context: BrokerContext, creator: AutoCreator, client: RemotingClient
+    ) -> None:
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._client = client
         self._pending: dict[Pair, _Pending] = {}
         self._is_reporting = False
@@ -190,10 +192,10 @@ class Subscribers(Service):
         for group in sorted({group for _, group, _ in new}):  # each takes room from the next
             if self._has_room(group):
                 fitting.add(group)
-            if self._catalog.group_refusal(group) is None:
+            if self._creator.group_refusal(group) is None:
                 admitted.add(group)
             if context.store.group(group) is None:
-                self._catalog.ensure_group_soon(group)
+                self._creator.ensure_group_soon(group)
         added = defaultdict[int, list[Pair]](list)  # by age
         for topic, group, age_ms in new:
             # Beyond `groups_max`, a group without a record may still read, so its topics wait.

@@ -39,8 +39,8 @@ from broker.topics.attributes import (
     change_attributes,
     check_values,
 )
+from broker.topics.auto_creation import check_capacity
 from broker.topics.automatic_attributes import TopicChangingError
-from broker.topics.catalog import check_capacity
 from broker.topics.clearance import Clearance
 from broker.topics.consumption import awaited_groups, groups_for_copy
 from broker.topics.initial_offsets import delete_topic

@@ -37,7 +37,7 @@ from broker.replicated.transaction_table import (
 )
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
-from broker.topics.catalog import Catalog, await_created, definite_failure
+from broker.topics.auto_creation import AutoCreator, await_created, definite_failure
 from broker.transactions.check_answers import CheckAnswers
 from dledger.codes import MessageFlag, Permission, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
@@ -144,14 +144,14 @@ class TransactionService(Service):
     def __init__(
         self,
         context: BrokerContext,
-        catalog: Catalog,
+        creator: AutoCreator,
         encoder: MessageEncoder,
         producers: Producers,
         *,
         store_host: bytes,
     ) -> None:
         self._context = context
-        self._catalog = catalog
+        self._creator = creator
         self._encoder = encoder
         self._producers = producers
         self._store_host = store_host
@@ -236,7 +236,7 @@ class TransactionService(Service):
             except DLedgerError as refused:
                 appended(-1, [], refused)
 
-        self._catalog.ensure_topic(half_topic_config(), made)
+        self._creator.ensure_topic(half_topic_config(), made)
 
     # --- ending -------------------------------------------------------------------------------
 
@@ -582,7 +582,7 @@ class TransactionService(Service):
 
     async def _given_up_topic(self) -> TopicConfig:
         config = _topic_config(GIVEN_UP_TOPIC, int(Permission.READ))
-        ensure = partial(self._catalog.ensure_topic, config)
+        ensure = partial(self._creator.ensure_topic, config)
         return await await_created(ensure, f"topic {GIVEN_UP_TOPIC}")
 
     # --- events -------------------------------------------------------------------------------

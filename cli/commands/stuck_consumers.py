@@ -160,7 +160,7 @@ def print_remedies(advice: Iterable[Advice | None]) -> None:
 
 
 def advice_to_json(reason: Reason) -> dict[str, str | None]:
-    """Return the fields that link an explanation to the catalog of findings."""
+    """Return the fields that link an explanation to the kinds of findings."""
     page, remedy = reason.advice or (None, None)
     return {"kind": reason.kind or None, "remedy": remedy, "manual": page and f"docs/{page}"}
 

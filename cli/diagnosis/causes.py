@@ -53,7 +53,7 @@ class Cause(Enum):
     UNCOMMITTED = "Uncommitted"
 
 
-# The catalog's entry for each cause of an unfinished message. A hold brings its own kind.
+# The kind of finding for each cause of an unfinished message. A hold brings its own kind.
 KINDS: Final[Mapping[Cause, Kind]] = {
     Cause.RETRY: Kind.NOT_DUE,
     Cause.DEAD_LETTER: Kind.DEAD_LETTER,
@@ -91,7 +91,7 @@ class Reason:
         text: A format string with placeholders for `fields`.
         fields: The values to insert: user-supplied strings, numbers and timestamps (`At`).
         cause: The finding.
-        kind: Its entry in the catalog of findings, or "" if it is finished or unknown.
+        kind: Its kind of finding, or "" if it is finished or unknown.
     """
 
     state: State

@@ -6,12 +6,12 @@ from typing import Any
 
 from broker.replicated import state_machine
 from broker.server import Broker
-from broker.topics import catalog, queue_changes
+from broker.topics import auto_creation, queue_changes
 
 
 def forgets_initial_offsets() -> type[Broker]:
     """K21: omit the initial offsets of existing consumer groups in a topic's new queues."""
-    for module in (catalog, queue_changes):
+    for module in (auto_creation, queue_changes):
         _replace(module, "encode_initial_offsets", lambda *_: [])
     return Broker
 

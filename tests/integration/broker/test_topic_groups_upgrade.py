@@ -283,7 +283,7 @@ async def test_a_late_report_keeps_the_time_of_each_subscription(
         if is_raised:
             await leader.raft.submit(commands.encode_raise_level(NEWEST))
         context, hour_ms = leader._services.context, 3_600_000
-        subscribers = Subscribers(context, leader._services.catalog, None)
+        subscribers = Subscribers(context, leader._services.creator, None)
         began_ms = context.clock.wall_ms()
         subscribers.subscribed("g", "t", hour_ms)
         subscribers.subscribed("g", "tu")

@@ -137,7 +137,7 @@ def test_a_topic_is_kept_in_a_broker_group_that_it_reaches_later(scene, way):
     else:
 
         async def create(broker):
-            broker._services.catalog.ensure_topic_soon(bare)
+            broker._services.creator.ensure_topic_soon(bare)
 
         scene.on_loop("broker-b", create)
     wait_until(lambda: len(scene.admin.queues(topic)) == 2, "both broker groups have the topic")
@@ -157,7 +157,7 @@ def test_a_topic_has_its_long_retention_in_a_broker_group_that_it_reaches_later(
 
     async def create(broker):
         bare = TopicConfig(name=topic, read_queue_count=1, write_queue_count=1)
-        broker._services.catalog.ensure_topic_soon(bare)
+        broker._services.creator.ensure_topic_soon(bare)
 
     scene.on_loop("broker-b", create)
     wait_until(lambda: len(scene.admin.queues(topic)) == 2, "both broker groups have the topic")
@@ -182,7 +182,7 @@ def test_a_raised_dead_letter_limit_reaches_a_broker_group_without_dead_letters(
     bare = TopicConfig(name="%DLQ%late", read_queue_count=1, write_queue_count=1)
 
     async def create(broker):
-        broker._services.catalog.ensure_topic_soon(bare)
+        broker._services.creator.ensure_topic_soon(bare)
 
     scene.on_loop("broker-a", create)
     wait_until(lambda: scene.broker().store.topic(bare.name), "broker-a has the topic")

@@ -40,10 +40,10 @@ class ScriptedDeadLetters(PopDeadLetters):
             tasks=SimpleNamespace(health=TaskHealth()),
             group_clock=SimpleNamespace(now_ms=lambda: 1),
         )
-        catalog: Any = SimpleNamespace(ensure_topic=lambda _config, made: made(object(), None))
+        creator: Any = SimpleNamespace(ensure_topic=lambda _config, made: made(object(), None))
         self.kept = PendingChanges(self.raft, self.log)
         super().__init__(
-            context, catalog, self.kept, store_host=b"", on_dead_lettered=self.buried.append
+            context, creator, self.kept, store_host=b"", on_dead_lettered=self.buried.append
         )
 
     def _propose(self, command: bytes, callback: Callable[[object, None], None]) -> None:
@@ -136,7 +136,7 @@ def test_an_immediately_rejected_dead_letter_is_postponed(monkeypatch: Any) -> N
     letters = ScriptedDeadLetters()
     monkeypatch.setattr(letters, "_store", refuse)
     assert letters.request(1) == 0
-    monkeypatch.setattr(letters._catalog, "ensure_topic", refuse)
+    monkeypatch.setattr(letters._creator, "ensure_topic", refuse)
     assert letters.request(2) == 0
     assert [put_off.changes[0].offset for put_off in letters.proposed] == [1, 2]
     assert not any(letters.is_in_flight(("g", "t", 0, offset)) for offset in (1, 2))
@@ -156,6 +156,6 @@ def test_no_postponement_is_proposed_while_the_disk_is_full(monkeypatch: Any) ->
 
 def test_nothing_is_stored_if_the_dead_letter_topic_cannot_be_created(monkeypatch: Any) -> None:
     letters, refusal = ScriptedDeadLetters(), FlowControlError("too many topics")
-    monkeypatch.setattr(letters._catalog, "ensure_topic", lambda _, made: made(None, refusal))
+    monkeypatch.setattr(letters._creator, "ensure_topic", lambda _, made: made(None, refusal))
     assert letters.request() == 0
     assert [put_off.changes[0].offset for put_off in letters.proposed] == [7]
