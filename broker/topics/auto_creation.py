@@ -72,7 +72,7 @@ def definite_failure(error: DLedgerError | None, what: str) -> DLedgerError:
 async def await_created[T: (TopicConfig, GroupConfig)](
     ensure: Callable[[Created[T]], None], what: str
 ) -> T:
-    """Wait for `AutoCreator.ensure_topic` or `ensure_group`. Raise its error as `definite_failure`."""
+    """Wait for `ensure_topic` or `ensure_group`. Raise its error as `definite_failure`."""
     outcome: tuple[T | None, DLedgerError | None] = await await_callback(
         lambda done: ensure(lambda config, error: done((config, error)))
     )
