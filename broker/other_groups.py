@@ -69,7 +69,7 @@ class OtherGroups:
         config = self._context.config
         for nameserver in config.nameservers:
             with suppress(DLedgerError):
-                request = partial(self._request_nameserver, nameserver)
+                request = partial(self.request_nameserver, nameserver)
                 return config.broker_name not in await key_values(request, WRITE_WIPED_NAMESPACE)
         return False
 
@@ -126,7 +126,7 @@ class OtherGroups:
         return bytes(response.body)
 
     async def _names_at(self, nameserver: str) -> set[str] | None:
-        request = partial(self._request_nameserver, nameserver)
+        request = partial(self.request_nameserver, nameserver)
         with suppress(DLedgerError):
             running = decode_cluster_info((await request(RequestCode.GET_BROKER_CLUSTER_INFO)).body)
             remembered = await remembered_groups(request)
@@ -140,9 +140,10 @@ class OtherGroups:
             return {*running.brokers, *remembered}
         return None
 
-    async def _request_nameserver(
+    async def request_nameserver(
         self, nameserver: str, code: RequestCode, ext: Ext = None
     ) -> Command:
+        """Send a request to a nameserver, and raise the error of an unsuccessful response."""
         response = await self._client.request(nameserver, code, ext, timeout_s=NAMESERVER_TIMEOUT_S)
         if response.code != ResponseCode.SUCCESS:
             raise response_error(response, nameserver)
@@ -150,7 +151,7 @@ class OtherGroups:
 
     async def _leader(self, name: str) -> str:
         nameservers = self._context.config.nameservers
-        request = partial(self._request_nameserver, code=RequestCode.GET_BROKER_CLUSTER_INFO)
+        request = partial(self.request_nameserver, code=RequestCode.GET_BROKER_CLUSTER_INFO)
         async with ask_in_turn(nameservers, request) as outcomes:
             async for _, response in outcomes:
                 if isinstance(response, DLedgerError):

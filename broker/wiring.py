@@ -25,6 +25,8 @@ from broker.append.deduplication import MessageIdDeduplicator
 from broker.append.validation import MessageEncoder
 from broker.append.write_gate import WriteGate
 from broker.capacity.usage import Usage
+from broker.catalog.handlers import CatalogHandlers
+from broker.catalog.service import Catalog
 from broker.clients.assignment import AssignmentHandlers
 from broker.clients.connection_lists import ConnectionLists
 from broker.clients.consumer_relay import RelayHandlers
@@ -69,6 +71,7 @@ from broker.migration.metadata import MetadataHandlers, UserCopyHandlers
 from broker.migration.remaining import RemainingMessagesHandlers
 from broker.migration.retries import RetryExportHandlers
 from broker.monitoring.capacity_findings import CapacityFindings
+from broker.monitoring.catalog_findings import CatalogFindings
 from broker.monitoring.consume_stats import StatisticsHandlers
 from broker.monitoring.consumer_status import ConsumerStatusHandlers
 from broker.monitoring.delivery_findings import DeliveryFindings
@@ -150,6 +153,7 @@ class Services:
     installer: Installer
     client: RemotingClient
     creator: AutoCreator
+    catalog: Catalog
     live: LiveSettings
     topics: TopicChanges
     other_groups: OtherGroups
@@ -429,6 +433,8 @@ def make_services(
     deliveries = DeliveryServices(reader, lock_clock, exchanges, output_forwarder)
     registrar = Registrar(context, creator, client, config.nameservers, shared_address)
     raft.on_members_changed = registrar.members_changed
+    # With its own `OtherGroups`, because the polling counts every broker group that has responded.
+    catalog = Catalog(context, OtherGroups(context, client))
     findings = FindingsHandlers(
         context,
         [
@@ -439,6 +445,7 @@ def make_services(
             DeliveryFindings(context, deliveries),
             JobFindings(context),
             UndeliveredFindings(context),
+            CatalogFindings(context, catalog),
         ],
     )
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)
@@ -472,6 +479,7 @@ def make_services(
         commits,
         DeletionCleanup(context),
         subscribers,
+        catalog,
     )
     handlers = (
         sends,
@@ -519,6 +527,7 @@ def make_services(
         TeamHandlers(context),
         MetadataHandlers(context),
         FenceHandlers(context),
+        CatalogHandlers(context, catalog, other_groups),
         UserCopyHandlers(context, other_groups),
         RemainingMessagesHandlers(context, task_queues),
         ExportHandlers(context, timers, exporter),
@@ -555,6 +564,7 @@ def make_services(
         installer=installer,
         client=client,
         creator=creator,
+        catalog=catalog,
         live=live,
         topics=topics,
         other_groups=other_groups,

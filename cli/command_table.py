@@ -128,6 +128,9 @@ SECTIONS: Final = {
             "cli.commands.broker_group:app",
             "Manage broker groups and their replicas. Alias: `dledger group`.",
         ),
+        "catalog": CommandEntry(
+            "cli.commands.catalog:app", "Show and move the catalog of the cluster."
+        ),
         "replica": CommandEntry(
             "cli.commands.replica:app", "Rebuild a replica, or wait until it is up to date."
         ),

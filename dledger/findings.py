@@ -102,6 +102,7 @@ class Kind(StrEnum):
     SITES = "sites"
     SETTINGS = "settings"
     AGREEMENT = "agreement"
+    CATALOG = "catalog"
     CERTIFICATES = "certificates"
     CLOCKS = "clocks"
     VERSIONS = "versions"
@@ -352,6 +353,11 @@ CATALOG: Final[Mapping[str, Advice]] = {
     Kind.SETTINGS: Advice(
         "operations/settings.md#change-a-setting-with-a-restart",
         "give all replicas the same value, and restart them one at a time",
+    ),
+    Kind.CATALOG: Advice(
+        "operations/broker-groups.md#the-catalog",
+        "see `dledger catalog show`; start or forget a missing broker group, and run "
+        "`dledger broker-group add` for one with another catalog",
     ),
     Kind.AGREEMENT: Advice(
         "operations/broker-groups.md", "complete the change while every broker group has a leader"

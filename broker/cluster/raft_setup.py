@@ -16,6 +16,7 @@ import msgspec
 from broker.config import BrokerConfig, parse_address
 from broker.disk.join_marker import Joining, read_joining, record_start
 from broker.disk.snapshot_install import Installer
+from broker.replicated.command_types import ALWAYS_SYNCED
 from broker.replicated.commands import encode_entry, encode_raise_level
 from broker.replicated.feature_levels import NEWEST, OLDEST_SERVED, Level, LevelTooLowError
 from broker.replicated.forced_switch import RewindConsumers
@@ -127,6 +128,7 @@ def make_raft(
     """
     joining = _own_joining(config) if log.members is None else None
     _check_intact(config, log, joining)
+    log.always_sync(ALWAYS_SYNCED)
     is_empty = not log.last_index
     configured = first_configuration(config)
     node = RaftNode(

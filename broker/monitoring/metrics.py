@@ -47,7 +47,7 @@ from broker.monitoring.standby_lag import standby_lags
 from broker.monitoring.undelivered_findings import unresolved_transactions
 from broker.pull.admission import is_paused
 from broker.reading.message_reader import MessageReader
-from broker.replicated import dedup_table
+from broker.replicated import catalog_table, dedup_table
 from broker.replicated.lite_table import LiteTable
 from broker.task_health import FAILING_AFTER
 from broker.teams.reports import usage_of
@@ -251,6 +251,7 @@ class BrokerMetrics(Collector):
         yield from self._traffic()
         yield from self._raft()
         yield from self._standbys()
+        yield from self._catalog()
         yield from self._limits()
         config = self._context.config
         yield from host_metrics(config.tls, self._context.counters, config.replica_id)
@@ -359,6 +360,20 @@ class BrokerMetrics(Collector):
             if matched is not None and replica_id not in raft.configuration.standbys:
                 behind.add_metric([replica_id], max(0, log.last_index - matched))
         yield behind
+
+    def _catalog(self) -> Iterator[Family]:
+        local = catalog_table.read_local(self._context.store.rows)
+        yield _gauge(
+            "dledger_catalog_is_owner",
+            "1 if this broker group owns the catalog.",
+            int(local.is_owner),
+        )
+        yield _gauge(
+            "dledger_catalog_version",
+            "Sequence number of the last change in this replica's copy of the catalog.",
+            local.copy.version.sequence,
+        )
+        yield _gauge("dledger_catalog_bytes", "Size of the catalog's rows.", local.copy.size_bytes)
 
     def _standbys(self) -> Iterator[Family]:
         connected = GaugeMetricFamily(

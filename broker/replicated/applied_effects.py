@@ -37,6 +37,7 @@ class AppliedEffects:
         group_ms: The value to which this call set the group clock, if it did.
         settings: Whether replicated settings, users or teams changed.
         fence: Whether the broker group was fenced or unfenced.
+        catalog: Whether the copy of the catalog may have changed, or may exist from now on.
         is_renumbered: Whether offsets have a new base.
         filters: Whether the filter of a consumer group was stored.
         entry_index: The log index of the latest entry.
@@ -67,6 +68,7 @@ class AppliedEffects:
     resets: list[tuple[int, int]] = field(default_factory=list)
     settings: bool = False
     fence: bool = False
+    catalog: bool = False
     is_renumbered: bool = False
     filters: bool = False
     clock_ms: int | None = None

@@ -78,6 +78,7 @@ COMMAND_LEVELS: Final[dict[int, Level]] = {
     CommandType.END_STOCKS: Level.GROUP_FILTERS,
     CommandType.DISCARD_JOBS: Level.GROUP_FILTERS,
     CommandType.SWEEP_RETRIES: Level.GROUP_FILTERS,
+    CommandType.UPDATE_CATALOG: Level.GROUP_FILTERS,
 }
 ATTACHED_LEVELS: Final[dict[int, Level]] = {
     AttachedKind.OPEN_HALF: Level.BASE,

@@ -55,6 +55,7 @@ class CommandType(IntEnum):
     SET_RETIRED = 0x63
     REWIND_CONSUMERS = 0x64
     TRUST_OFFSETS = 0x65
+    UPDATE_CATALOG = 0x66
     PUT_DEDUP_IDS = 0x70
     EXPIRE_DEDUP_IDS = 0x71
     ADD_DEDUP_PEERS = 0x72
@@ -66,3 +67,7 @@ class CommandType(IntEnum):
     POP_LITE_BATCH = 0x83
     COMPLETE_INPUT = 0x90
     OUTPUTS_FORWARDED = 0x91
+
+
+# Entries that are synced before they count toward a majority, even with `store.flush = "async"`.
+ALWAYS_SYNCED: Final = frozenset({CommandType.UPDATE_CATALOG})

@@ -17,6 +17,7 @@ import msgspec
 
 from broker.replicated import (
     bindings,
+    catalog_commands,
     dedup_table,
     fence,
     filter_table,
@@ -75,6 +76,7 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     fence.SetRetired: CommandType.SET_RETIRED,
     forced_switch.RewindConsumers: CommandType.REWIND_CONSUMERS,
     forced_switch.TrustOffsets: CommandType.TRUST_OFFSETS,
+    catalog_commands.UpdateCatalog: CommandType.UPDATE_CATALOG,
     pop_commands.PopMessages: CommandType.POP_MESSAGES,
     pop_commands.PopBatch: CommandType.POP_BATCH,
     pop_stocks.EndStocks: CommandType.END_STOCKS,

@@ -37,7 +37,7 @@ class Level(IntEnum):
     GROUP_CLOCK = 2  # also recalls that survive a failover
     TOPIC_POLICIES = 3  # retention, limits, deduplication ids, lite topics and bindings
     DATA_IN_LOG = 4  # delayed messages and ids; also repair, forwarding and the groups of a topic
-    GROUP_FILTERS = 5  # a consumer group's filters are replicated; also stocks and job states
+    GROUP_FILTERS = 5  # replicated filters of consumer groups; also stocks, job states, the catalog
 
 
 NEWEST: Final = max(Level)

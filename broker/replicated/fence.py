@@ -8,6 +8,8 @@ deduplication ids may be outdated. It is *fenced*: it serves consumers, but stor
 The ids of its earlier sends never count again, because they may belong to a topic that was deleted
 meanwhile. The marks of ack-and-send do, because their inputs are still here.
 
+Neither a retired nor a fenced broker group owns the catalog.
+
 Row in `dedup_ids`: "f" -> msgpack `FenceState`. Requires `Level.DATA_IN_LOG`.
 """
 
@@ -17,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated import dedup_table
+from broker.replicated import catalog_table, dedup_table
 from broker.replicated.applied_effects import AppliedEffects
 from store.state.feature_tables import DEDUP_IDS, RowChanges, RowReader
 from store.state.write_batch import WriteBatch
@@ -70,6 +72,7 @@ def apply(batch: WriteBatch, command: SetFenced, effects: AppliedEffects) -> Non
         state = FenceState(command.is_fenced, fence_id, effects.entry_index, before.is_retired)
         batch.rows.put(DEDUP_IDS, _KEY, msgspec.msgpack.encode(state))
         dedup_table.apply_remove_peer(batch, dedup_table.RemovePeer(""))
+        catalog_table.end_ownership(batch.rows)
         effects.fence = True
 
 
@@ -77,4 +80,6 @@ def apply_retired(batch: WriteBatch, command: SetRetired, effects: AppliedEffect
     """Set or remove the mark."""
     state = msgspec.structs.replace(state_of(batch.rows), is_retired=command.is_retired)
     batch.rows.put(DEDUP_IDS, _KEY, msgspec.msgpack.encode(state))
+    if command.is_retired:
+        catalog_table.end_ownership(batch.rows)
     effects.fence = True

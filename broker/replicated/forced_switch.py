@@ -26,7 +26,14 @@ from typing import Annotated, Final
 
 import msgspec
 
-from broker.replicated import bindings, group_clock, offset_bases, offset_resets, pop_leases
+from broker.replicated import (
+    bindings,
+    catalog_table,
+    group_clock,
+    offset_bases,
+    offset_resets,
+    pop_leases,
+)
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import LiteTable
@@ -66,6 +73,7 @@ def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) 
     rows = batch.rows
     put_epoch_row(rows, _KEPT_MS, group_clock.clock_ms(rows) or 0)
     pop_leases.stop_renewals(rows)
+    catalog_table.end_ownership(rows)  # the lost entries may have continued its epoch
     if batch.level < Level.GROUP_FILTERS:
         _rewind(batch, command, effects)
         return

@@ -19,6 +19,7 @@ import msgspec
 from broker.replicated import (
     attached_offsets,
     bindings,
+    catalog_commands,
     dedup_table,
     fence,
     filter_table,
@@ -134,6 +135,7 @@ _ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]
 _WITH_EFFECTS: Final[
     dict[type[msgspec.Struct], Callable[[WriteBatch, Any, AppliedEffects], object]]
 ] = {
+    catalog_commands.UpdateCatalog: catalog_commands.apply,
     dedup_table.PutIds: dedup_table.apply_put,
     dedup_table.MoveIds: dedup_table.apply_move,
     dedup_table.ExpireIds: dedup_table.apply_expire,
@@ -303,6 +305,7 @@ class BrokerStateMachine:
             or effects.resets
             or effects.settings
             or effects.fence
+            or effects.catalog
             or effects.is_renumbered
             or effects.filters
             or effects.ids_added
@@ -512,6 +515,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             # Stop rather than apply later entries with an outdated meaning.
             check_level(level)
             is_seeding = batch.level < Level.DATA_IN_LOG <= level
+            effects.catalog |= batch.level < Level.GROUP_FILTERS <= level
             batch.raise_level(level)
             forced_switch.end_doubt(batch, effects)
             if is_seeding or topic_groups.is_seeding(batch.rows):

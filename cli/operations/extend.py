@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -81,6 +81,9 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
             await _end_retirement(admin, target)
         await _reopen_topics(admin, target)
         report(f"{target}: accepts sends again")
+    with suppress(BrokerResponseError):  # such as an older version; `doctor` reports two catalogs
+        if await admin.catalog().join(target):
+            report(f"{target}: dropped its own catalog, and copies that of the cluster")
     await _report_differences(admin, report)
     return created
 

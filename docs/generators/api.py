@@ -27,6 +27,7 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     "dledger.opentelemetry": ("instrument", "uninstrument", "context_of", "OpenTelemetry"),
     # Types that the methods of `Admin` take or return.
     "dledger.client.sync.admin": (
+        "SyncCatalog",
         "SyncDeadLetters",
         "SyncJobs",
         "SyncSites",
@@ -34,6 +35,7 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
         "SyncTopicRetention",
         "SyncUsers",
     ),
+    "dledger.remoting.bodies.catalog": ("CatalogCopy",),
     "dledger.client.admin.dead_letters": ("DeadLetter", "DeadLetterQueue"),
     "dledger.remoting.bodies.jobs": ("JobReport", "Job", "JobError", "Outcomes"),
     "dledger.client.admin.sites": ("SwitchResult",),

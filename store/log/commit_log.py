@@ -372,6 +372,7 @@ class CommitLog:
         self._directory = directory
         self._config = config
         self._fs = fs
+        self._synced_types: frozenset[int] = frozenset()
         self._group = group
         self._mark = mark
         self._lock = lock
@@ -619,6 +620,8 @@ class CommitLog:
         self._offset_end = offset + record_bytes
         self._last_index, self._last_term = index, term
         self._cache.add(LogEntry(index, term, memoryview(record)[HEADER_BYTES:], record), offset)
+        if self._synced_types and body and body[0] in self._synced_types:
+            self._group.require_sync(index)
 
     def append_records(self, entries: Sequence[LogEntry]) -> None:
         """Append records received from the leader, unchanged and in one write.
@@ -660,6 +663,8 @@ class CommitLog:
             segment.add(entry.index, entry.term, len(entry.record))
             self._cache.add(entry, start)
             start += len(entry.record)
+            if self._synced_types and entry.body and entry.body[0] in self._synced_types:
+                self._group.require_sync(entry.index)
         self._last_index, self._last_term, self._offset_end = index, term, offset
 
     def decode_records(self, data: memoryview) -> list[LogEntry]:
@@ -836,6 +841,11 @@ class CommitLog:
         del self._segments[position + 1 :]
 
     # --- durability -----------------------------------------------------------------------------
+
+    def always_sync(self, types: frozenset[int]) -> None:
+        """Treat the entries that begin with one of these bytes as with flush="sync"."""
+        if self._config.flush == "async":
+            self._synced_types = types
 
     def request_sync(self) -> None:
         """Schedule a sync of all appended entries. Cheap: call it once per loop iteration.

@@ -299,6 +299,7 @@ class GroupCommit:
         self._worker = worker
         self._clock = clock
         self._async_delay_s = async_delay_s
+        self._strict_index = 0  # the last entry that is durable only once it is synced
         self._epoch = 0
         self._lock = threading.Lock()  # guards the next two fields; never held during I/O
         self._pending_batch = SyncBatch(self)
@@ -337,12 +338,16 @@ class GroupCommit:
         with self._lock:
             self._pending_batch.is_directory_dirty = True
 
+    def require_sync(self, index: int) -> None:
+        """Act as with flush="sync" until the entry at `index` is synced."""
+        self._strict_index = index
+
     def request(self, index: int, offset: int, file: int | None) -> None:
         """Schedule a sync of the log up to `index` and `offset`."""
         if self.failure is not None or index == self.synced_index:
             return
         self._extend_batch(index, offset, file)
-        if self._async_delay_s is None:
+        if self._async_delay_s is None or self.synced_index < self._strict_index:
             self._worker.wake()
             return
         self._worker.wake(self._async_delay_s)
@@ -380,6 +385,7 @@ class GroupCommit:
         The results of earlier syncs are ignored from now on.
         """
         self._epoch += 1
+        self._strict_index = 0
         self.synced_index, self.synced_offset = index, offset
         self.durable_index = index
         self._announced_index = min(self._announced_index, index)

@@ -31,6 +31,7 @@ DEDUP_IDS: Final = "dedup_ids"
 LITE: Final = "lite"
 OUTPUTS: Final = "outputs"
 OFFSET_EPOCHS: Final = "offset_epochs"
+CATALOG: Final = "catalog"
 ROW_DATABASES: Final = (
     LOCKS,
     TRANSACTIONS,
@@ -45,6 +46,7 @@ ROW_DATABASES: Final = (
     LITE,
     OUTPUTS,
     OFFSET_EPOCHS,
+    CATALOG,
 )
 
 _CACHED_DATABASES: Final = {CONSUMER_OFFSETS, *ROW_DATABASES}  # the others are written directly

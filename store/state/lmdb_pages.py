@@ -1,8 +1,8 @@
 """The layout of an LMDB file (data version 1), as far as `page_checksums` needs it. No I/O.
 
 Pages 0 and 1 are the meta pages, which commits overwrite in turns. Each names the roots of two B+
-trees: the list of free pages, and the catalog, whose rows name the root of each database. A commit
-changes no other page that is in use. It writes new copies of the changed leaves and of their
+trees: the list of free pages, and the main database, whose rows name the root of each database. A
+commit changes no other page that is in use. It writes new copies of the changed leaves and of their
 ancestors. A large value is stored outside its leaf, in consecutive overflow pages.
 
     page   number, flags, end of the node offsets, start of the nodes; node offsets u16; nodes
@@ -47,19 +47,19 @@ class Meta(NamedTuple):
     page_bytes: int
     page_count: int
     free_list: Tree
-    catalog: Tree
+    main: Tree
 
 
 def decode_meta(page: bytes) -> Meta | None:
     """Decode the start of a meta page, or return None if it is none."""
     if len(page) < META_BYTES:
         return None
-    magic, version, _, _, free_list, catalog, last_page, transaction_id = _META.unpack_from(page)
+    magic, version, _, _, free_list, main, last_page, transaction_id = _META.unpack_from(page)
     page_bytes = _TREE.unpack(free_list)[0]
     if (magic, version) != (_MAGIC, _DATA_VERSION) or page_bytes not in _PAGE_SIZES:
         return None
     return Meta(
-        transaction_id, page_bytes, last_page + 1, decode_tree(free_list), decode_tree(catalog)
+        transaction_id, page_bytes, last_page + 1, decode_tree(free_list), decode_tree(main)
     )
 
 
@@ -70,7 +70,7 @@ def decode_tree(record: bytes) -> Tree:
 
 
 def databases(leaf: bytes) -> dict[bytes, bytes]:
-    """Return the name and the tree's record of each database in a leaf of the catalog."""
+    """Return the name and the tree's record of each database in a leaf of the main database."""
     unpack, header_bytes, record_bytes = _NODE.unpack_from, _NODE.size, _TREE.size
     records = {}
     for at in _nodes(leaf):

@@ -96,7 +96,7 @@ class PageChecksums:
         meta = read_meta(path, read)
         if meta.page_count * meta.page_bytes > size_bytes:
             raise UnusableStateError(f"{path} is truncated to {size_bytes} bytes")
-        empty = meta._replace(free_list=_NO_TREE, catalog=_NO_TREE)
+        empty = meta._replace(free_list=_NO_TREE, main=_NO_TREE)
         checksums = cls(path, read, empty, array("I"))
         checksums.advance(meta, META_PAGES)
         return checksums
@@ -117,7 +117,7 @@ class PageChecksums:
         return error
 
     def verify_roots(self) -> None:
-        """Verify the pages that every transaction reads: the meta pages and the catalog."""
+        """Verify the pages that every transaction reads: the meta pages and the main database."""
         if self.damage is not None:
             raise self.damage.with_traceback(None)
         for number in self._roots or META_PAGES:
@@ -137,7 +137,7 @@ class PageChecksums:
     def leaf(self, database: bytes | None, key: bytes) -> Leaf | None:
         """Verify the path to a key. Return its leaf, or None if the database is empty.
 
-        The database None is the catalog, in which a file without databases has its rows.
+        The database None is the main database, in which a file without databases has its rows.
         """
         last = self._paths.get(database)
         if last is not None:
@@ -147,9 +147,9 @@ class PageChecksums:
                     page = self.page(number)
                 return Leaf(page, low, high)
         tree = (
-            self.meta.catalog
+            self.meta.main
             if database is None
-            else decode_tree(self._catalog().get(database, EMPTY_RECORD))
+            else decode_tree(self._main_rows().get(database, EMPTY_RECORD))
         )
         if not tree.height:
             return None
@@ -188,10 +188,10 @@ class PageChecksums:
             page = self.page(number)
         return Leaf(page, low, high), numbers
 
-    def _catalog(self) -> dict[bytes, bytes]:
+    def _main_rows(self) -> dict[bytes, bytes]:
         """Return the record of the tree of each database."""
         if self._trees is None:
-            tree = self.meta.catalog
+            tree = self.meta.main
             numbers = [tree.root] if tree.height else []
             roots = [*META_PAGES, *numbers]
             for _ in range(tree.height - 1):
@@ -216,21 +216,21 @@ class PageChecksums:
             The pages whose checksums changed.
         """
         changed: list[int] = []
-        old, old_trees = self.meta, self._catalog()
+        old, old_trees = self.meta, self._main_rows()
         self.sums.frombytes(bytes(self.sums.itemsize * max(0, meta.page_count - len(self.sums))))
         try:
             self._compare(old.free_list, meta.free_list, changed)
-            self._compare(old.catalog, meta.catalog, changed)
+            self._compare(old.main, meta.main, changed)
             self.meta, self._trees = meta, None
             self._paths.clear()
-            for name, record in self._catalog().items() - old_trees.items():
+            for name, record in self._main_rows().items() - old_trees.items():
                 old_tree = decode_tree(old_trees.get(name, EMPTY_RECORD))
                 self._compare(old_tree, decode_tree(record), changed)
             for number in meta_pages:
                 self._record(number)
                 changed.append(number)
         except (struct.error, IndexError, TypeError, OverflowError) as error:
-            raise self.damaged(DamagedPageError(self._path, meta.catalog.root)) from error
+            raise self.damaged(DamagedPageError(self._path, meta.main.root)) from error
         return changed
 
     def _compare(self, old: Tree, new: Tree, changed: list[int]) -> None:

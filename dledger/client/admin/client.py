@@ -21,6 +21,7 @@ from dledger.attributes import (
     check_owner,
 )
 from dledger.client.admin.backlogs import Parts, Waiting, query_leaders
+from dledger.client.admin.catalog import Catalog
 from dledger.client.admin.dead_letters import DeadLetters
 from dledger.client.admin.duplicates import query_duplicates
 from dledger.client.admin.group_config import group_config
@@ -220,6 +221,10 @@ class AsyncAdmin(AsyncLifetime):
     def waiting(self) -> Waiting:
         """Return the interface for querying consumer lag and its causes."""
         return Waiting(self._session, self)
+
+    def catalog(self) -> Catalog:
+        """Return the interface for showing and moving the catalog."""
+        return Catalog(self._session)
 
     def sites(self) -> Sites:
         """Return the interface for switching broker groups between sites."""

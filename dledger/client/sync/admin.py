@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from dledger.arguments import checked_methods
+from dledger.client.admin.catalog import Catalog
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue, DeadLetters
 from dledger.client.admin.jobs import Jobs
@@ -75,6 +76,10 @@ class Admin(BlockingClient[AsyncAdmin]):
     def retention(self) -> SyncTopicRetention:
         """Return the interface for a topic's retention, backlog limit and time to live."""
         return self._owning(SyncTopicRetention(self._loop, self._inner.retention()))
+
+    def catalog(self) -> SyncCatalog:
+        """Return the interface for showing and moving the catalog."""
+        return self._owning(SyncCatalog(self._loop, self._inner.catalog()))
 
     def sites(self) -> SyncSites:
         """Return the interface for switching broker groups between sites."""
@@ -171,6 +176,18 @@ class SyncJobs:
     pause = blocking(Jobs.pause)
     resume = blocking(Jobs.resume)
     set_retry_max = blocking(Jobs.set_retry_max)
+
+
+class SyncCatalog:
+    """The blocking form of `Catalog`, returned by `Admin.catalog`."""
+
+    def __init__(self, loop: BackgroundLoop, inner: Catalog) -> None:
+        self._loop = loop
+        self._inner = inner
+
+    show = blocking(Catalog.show)
+    move = blocking(Catalog.move)
+    join = blocking(Catalog.join)
 
 
 class SyncSites:

@@ -9,6 +9,7 @@ from jepsen_tests.sim.application.scenario import (
     BROKER_NAMES,
     AddBrokerGroup,
     ExtendTopic,
+    MoveCatalog,
     RetireBrokerGroup,
 )
 
@@ -34,6 +35,8 @@ def draw(draft: Draft) -> None:
         draft.add(
             RetireBrokerGroup, at_s=draft.late_s(), broker_name=name, is_contested=is_contested
         )
+    for _ in range(random.choice((0, 1, 2, 4))):
+        draft.add(MoveCatalog, broker_names=tuple(random.sample(names, random.choice((1, 2)))))
 
 
 def _place_topics(draft: Draft, names: tuple[str, ...]) -> None:

@@ -29,6 +29,7 @@ from dledger.message import UniqueKeyGenerator
 from dledger.model import MessageQueue
 from dledger.outbox import dispatcher, new_rows, rounds, sql_store
 from dledger.raft.node import RaftNode
+from jepsen_tests.sim.application.catalog import CatalogOracle
 from jepsen_tests.sim.application.census import Census
 from jepsen_tests.sim.application.ledger.journal import Journal, Position
 from jepsen_tests.sim.application.releases import Releases
@@ -120,6 +121,7 @@ class SimulatedCluster:
             self.worlds[name] = self._make_world(name, settings)
         first = self.worlds[BROKER_NAMES[0]]
         self.network, self.trace = first.network, first.trace
+        self.catalog = CatalogOracle(self.running, first.oracle.violated)
         self.directory = state_directory(first)
         for world in self.worlds.values():
             world.directory = self.directory  # type: ignore[attr-defined]
@@ -180,6 +182,7 @@ class SimulatedCluster:
                 small_limits(self.scenario.seed),
                 patched(
                     INLINE_EXPORTS,
+                    *self.catalog.patches(),
                     (ack_and_send, "UniqueKeyGenerator", self.unique_keys),
                     (new_rows, "_unique_keys", self.unique_keys),
                     (broker_server, "make_raft", self._make_raft),
@@ -233,6 +236,7 @@ class SimulatedCluster:
 
     async def start_restored(self, last_indexes: Mapping[str, int]) -> None:
         """Start a new cluster on restored broker groups, given with the ends of their logs."""
+        self.catalog.restart()
         for name, last_index in last_indexes.items():
             self.worlds[name].outside.clear()
             self.worlds[name].oracle.restart()

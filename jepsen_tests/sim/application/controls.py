@@ -21,6 +21,7 @@ from broker.admin import peer_reports
 from broker.append.disk_space import GroupSpace
 from broker.append.task_arrivals import TaskArrivals
 from broker.append.write_gate import WriteGate
+from broker.catalog.take_over import TakeOver
 from broker.consumers import group_filters
 from broker.delays.admission import Delays
 from broker.disk.space_reclaimer import Eviction, SpaceReclaimer
@@ -35,6 +36,7 @@ from broker.reading.numbering import Numbering
 from broker.reading.timer_bodies import TimerBodies
 from broker.repair.scrubber import Scrubber
 from broker.replicated import (
+    forced_switch,
     id_ranges,
     lite_commands,
     offset_bases,
@@ -68,6 +70,7 @@ from nameserver import handlers as nameserver_handlers
 from store.log.segment import Segment
 
 _describe_all: Any = peer_reports._describe_all
+_ask_all: Any = TakeOver._ask_all
 _load: Any = Consumption.load
 _visit: Any = sweeper._Pass._visit
 _check_messages: Any = WriteGate.check_messages
@@ -272,6 +275,15 @@ def _lagging_even_if_broadcasting(self: Reasons) -> Iterator[tuple[str, Any]]:
 
 def _waits_or_leaves(self: ImportHandlers, message: ReceivedMessage, *_: object) -> bool:
     return bool(self._context.timer_bodies.find(message.unique_key))
+
+
+async def _ask_former_owner(self: Any, move: Any) -> Any:
+    peers = self._peers
+    if not (former := peers.status().version.epoch.owner):
+        return await _ask_all(self, move)
+    found = await peers.ask([former])
+    await self._copier.fetch_greatest(found.values())
+    return await peers.directory(), list(found.values())
 
 
 APPLICATION_FAULTS: dict[str, Regression] = {
@@ -522,5 +534,15 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "a recovered message gets new ids, and begins its delay again",
         "forced-switch",
         (message_parser, "_keep_identity", lambda *_: None),
+    ),
+    "ownership-survives-restore": application_fault(
+        "a restored owner of the catalog continues its epoch",
+        "restore",
+        (forced_switch, "catalog_table", SimpleNamespace(end_ownership=lambda _rows: None)),
+    ),
+    "only-former-owner-asked": application_fault(
+        "a take-over of the catalog asks only the former owner",
+        "many-broker-groups",
+        (TakeOver, "_ask_all", _ask_former_owner),
     ),
 }

@@ -46,6 +46,7 @@ BOUND_S: Final = 90.0
 _RETRY_S: Final = 0.5
 _GRACE_S: Final = 2.5  # the clients refresh their routes every 2 s
 _DRAIN_S: Final = 10.0
+_MOVE_S: Final = 2.0  # after which the operator interrupts `catalog move`
 _REBUILD_S: Final = 10.0
 _UPDATES: Final = 3  # of a backup that is restored to an earlier time
 _OPPOSITE_MOVES: Final = 12
@@ -418,6 +419,14 @@ class Operator:
         cluster.censuses[name].record_retirement()
         cluster.stop_broker_group(name)
         await self._repeat(forget)
+
+    @_run.register
+    async def _move_catalog(self, step: steps.MoveCatalog) -> None:
+        async def move(name: str) -> None:
+            with contextlib.suppress(DLedgerError, TimeoutError):
+                await asyncio.wait_for(self.admin.catalog().move(name), _MOVE_S)
+
+        await asyncio.gather(*(move(it) for it in step.broker_names if it in self._cluster.running))
 
     async def _move_both_ways(self, name: str) -> None:
         """Move delayed messages between a broker group and another one."""

@@ -7,6 +7,7 @@ import itertools
 import traceback
 from random import Random
 
+from broker.catalog.service import SILENCE_S
 from jepsen_tests.sim.application import outages, upgrades
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.celery_application import CeleryApplication
@@ -23,6 +24,8 @@ from jepsen_tests.sim.loop import SimulationStuckError, VirtualLoop
 from jepsen_tests.sim.nemesis import Nemesis
 from jepsen_tests.sim.scenario import Result, Settings, run_isolated
 from jepsen_tests.sim.world import CONVERGE_BOUND_S, LivenessError
+
+_CATALOG_S = SILENCE_S + CONVERGE_BOUND_S  # a fetch may be waiting on a dead connection
 
 
 def run_scenario(scenario: Scenario, settings: Settings | None = None) -> Result:
@@ -166,6 +169,8 @@ class Run:
     # --- The verdict --------------------------------------------------------------------------
 
     async def _compare_replicas(self) -> None:
+        first, is_settled = self._cluster.worlds[BROKER_NAMES[0]], self._cluster.catalog.is_settled
+        await first.wait("the catalog has one owner and equal copies", is_settled, _CATALOG_S)
         for name, world in self._cluster.running.items():
             if self._scenario.cluster.standbys:
                 is_settled = self._cluster.sites[name].is_settled

@@ -407,6 +407,13 @@ class RetireBrokerGroup(OperatorStep):
 
 
 @dataclass(frozen=True, kw_only=True)
+class MoveCatalog(OperatorStep):
+    """Move the catalog to each of some broker groups at the same time, and accept a refusal."""
+
+    broker_names: tuple[str, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
 class ReplaceReplica(OperatorStep):
     """Remove a replica, erase its disk and add it again."""
 

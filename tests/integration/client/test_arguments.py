@@ -130,7 +130,7 @@ async def test_each_argument_of_a_method_is_checked(cluster, kind):
         return result.result() if method.__name__ == "submit" else result
 
     await call(client.start)
-    parts = ("jobs", "retention", "sites", "teams", "users") if "Admin" in kind else ()
+    parts = ("catalog", "jobs", "retention", "sites", "teams", "users") if "Admin" in kind else ()
     unnamed = []
     for owner in (client, *(getattr(client, part)() for part in parts)):
         for title, method in inspect.getmembers(owner, inspect.ismethod):

@@ -48,7 +48,8 @@ def test_the_clock_is_monotonic_and_marks_only_new_offsets(machine: Machine) -> 
     machine.apply(TimeSeen(2000, 60, 0), TimeSeen(3000, 90, 0))
     assert complete_since(rows, 71) == 3000
     assert first_mark(rows) == (50, 1000)
-    assert [effects.group_ms for effects in machine.effects] == [1000, 3000]
+    _level_raised, *later = machine.effects
+    assert [effects.group_ms for effects in later] == [1000, 3000]
 
 
 @pytest.mark.parametrize(

@@ -136,7 +136,7 @@ def test_a_flipped_bit_is_found_and_never_changes_a_row(filled, tmp_path: Path, 
 
 
 def test_damage_anywhere_in_the_structure_is_found(rows: Rows, tmp_path: Path) -> None:
-    """The meta pages, the catalog, the free list and the branches are few among the leaves."""
+    """The meta pages, main database, the free list and the branches are few among the leaves."""
     data = (tmp_path / DATA_FILE).read_bytes()
     used = [at for at, each in enumerate(compute_checksums(tmp_path / DATA_FILE)) if each]
     for page in used:

@@ -77,7 +77,7 @@ QUICK_APPLICATION_S = 10.0  # most of that layer's seeds are skipped, so their n
 ALWAYS = {  # quick only from the recorded seed
     *("full-disk-refuses-deliveries", "wall-clock-ages"),
     *("former-voters-campaign", "base-not-raised", "restore-not-renumbered"),
-    "former-commit-accepted",
+    *("former-commit-accepted", "only-former-owner-asked"),
     *("second-set-stored", "lite-purge-incomplete", "second-outputs-in-other-group"),
 }
 MORE_SEEDS = {"raft": 100, "broker": 100, "application": 3000}  # code changes alter a seed

@@ -1,0 +1,30 @@
+"""Findings about the catalog: an owner that is missing for long, and two catalogs in a cluster."""
+
+from __future__ import annotations
+
+from broker.catalog.rules import is_foreign
+from broker.catalog.service import SILENCE_S, Catalog
+from broker.context import BrokerContext
+from broker.monitoring.viewer import Viewer
+from dledger.catalog import NO_EPOCH
+from dledger.findings import LONG_MS, Finding, Kind, Level
+
+
+class CatalogFindings:
+    """A source of findings. A cluster that has no catalog yet has none."""
+
+    def __init__(self, context: BrokerContext, catalog: Catalog) -> None:
+        self._context = context
+        self._catalog = catalog
+
+    async def __call__(self, viewer: Viewer) -> list[Finding]:
+        """Return the findings."""
+        peers, now_s = self._catalog.peers, self._context.clock.monotonic()
+        own, texts = peers.status(), []
+        for name, other in sorted(peers.heard.items()):
+            if is_foreign(own, other) and now_s - peers.heard_s[name] < 2 * SILENCE_S:
+                texts.append(f"{own.name} and {name} have different catalogs")
+        since_s, reason = self._catalog.trouble or (now_s, "")
+        if own.promise != NO_EPOCH and now_s - since_s > LONG_MS / 1000:
+            texts.append(f"{own.name} cannot update its copy of the catalog: {reason}")
+        return [Finding(kind=Kind.CATALOG, level=Level.WARNING, text=text) for text in texts]

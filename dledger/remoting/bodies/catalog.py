@@ -1,0 +1,64 @@
+"""The bodies of the requests about the catalog (dledger extension), encoded by `encode_body`."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from dledger.catalog import Change, Count, MemberState, Outcome, Page, Status, Version
+
+
+class StatusRequest(Struct, frozen=True):
+    """CATALOG_STATUS, and the part that all requests between members have."""
+
+    status: Status
+
+
+class FetchRequest(StatusRequest, frozen=True):
+    """FETCH_CATALOG: asks for the delta after `since`, or with a cursor for a snapshot's next page.
+
+    An owner that has no news waits for up to `wait_ms`.
+    """
+
+    since: Version
+    cursor: Count | None = None
+    wait_ms: Count = 0
+
+
+class ChangeRequest(StatusRequest, frozen=True):
+    """CHANGE_CATALOG."""
+
+    change: Change
+
+
+class Response(Struct, frozen=True):
+    """The response to any request between members."""
+
+    status: Status
+    page: Page | None = None
+    outcome: Outcome | None = None
+
+
+class Move(Struct, frozen=True):
+    """MOVE_CATALOG: makes the receiver the owner.
+
+    Attributes:
+        is_forced: Whether a minority of the nameservers is enough.
+        without: Members to skip if they are not registered.
+    """
+
+    is_forced: bool = False
+    without: tuple[str, ...] = ()
+
+
+class CatalogCopy(Struct, frozen=True):
+    """A broker group's copy of the catalog.
+
+    Attributes:
+        status: Its name, the copy's version, the highest epoch seen, and whether it is the owner.
+        members: The state of each broker group that the copy lists.
+        size_bytes: The size of the rows.
+    """
+
+    status: Status
+    members: dict[str, MemberState]
+    size_bytes: int
