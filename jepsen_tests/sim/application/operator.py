@@ -450,6 +450,8 @@ class Operator:
             for member in itertools.chain.from_iterable(self._members.values()):
                 member.start()
             self._celery.start_workers()
+        if "site recover" in str(error):
+            await self._run(steps.RecoverMessages(at_s=step.at_s, number=step.number))
 
     @_run.register
     async def _replace_replica(self, step: steps.ReplaceReplica) -> None:
