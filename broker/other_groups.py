@@ -90,7 +90,7 @@ class OtherGroups:
         Raises:
             InvalidParameterError: `name` is this broker group.
             RequestError: The broker group refused the request.
-            TargetUnavailableError: The broker group has no leader, is busy or did not respond.
+            TargetUnavailableError: The broker group has no leader, is busy or did not confirm it.
         """
         if name == self._context.config.broker_name:
             raise InvalidParameterError(f"the target {name} must be another broker group")
@@ -121,9 +121,11 @@ class OtherGroups:
             raise TargetUnavailableError(f"{name} is unavailable: {response.remark}")
         if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise OlderVersionError(f"{name} runs an older version: upgrade it first")
-        if response.code != ResponseCode.SUCCESS:
+        if response.code == ResponseCode.SUCCESS:
+            return bytes(response.body)
+        if response_error(response).definite:
             raise RequestError(f"{name} refused {code.name}: {response.remark}")
-        return bytes(response.body)
+        raise TargetUnavailableError(f"{name} did not confirm {code.name}: {response.remark}")
 
     async def _names_at(self, nameserver: str) -> set[str] | None:
         request = partial(self.request_nameserver, nameserver)

@@ -7,7 +7,6 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-Key = Annotated[str, Meta(min_length=1)]  # begins with the kind of the row, as in "member/broker-a"
 Count = Annotated[int, Meta(ge=0, lt=1 << 62)]
 
 
@@ -64,7 +63,7 @@ class Status(Struct, frozen=True, kw_only=True):
 class Row(Struct, frozen=True, array_like=True):
     """A row with the version of its last change. Without a value, it is a tombstone."""
 
-    key: Key
+    key: str  # begins with the kind of the row, as in "member/broker-a"
     value: bytes | None = None
     version: Version = NO_VERSION
 
@@ -98,8 +97,8 @@ class Change(Struct, frozen=True, array_like=True):
             `NO_VERSION`.
     """
 
-    values: dict[Key, bytes | None]
-    expected: dict[Key, Version] = {}
+    values: dict[str, bytes | None]
+    expected: dict[str, Version] = {}
 
 
 class Outcome(IntEnum):

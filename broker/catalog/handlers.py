@@ -11,6 +11,7 @@ from broker.other_groups import OtherGroups
 from broker.replicated.catalog_table import read_local, read_page
 from dledger.catalog import Outcome
 from dledger.codes import RequestCode as Code
+from dledger.errors import InvalidParameterError
 from dledger.remoting.bodies.catalog import (
     CatalogCopy,
     ChangeRequest,
@@ -58,6 +59,8 @@ class CatalogHandlers:
         Durability: synced on a majority before the response.
         """
         request, outcome = await self._receive(command, ChangeRequest), Outcome.NOT_OWNER
+        if any(key.startswith(rules.MEMBER) for key in request.change.values):
+            raise InvalidParameterError("only the owner of the catalog changes the members' rows")
         if request.status.catalog_id == self._peers.status().catalog_id:
             outcome = await self._catalog.write(request.change)
         connection.reply(command, body=encode_body(Response(self._peers.status(), None, outcome)))

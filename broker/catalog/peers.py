@@ -17,13 +17,16 @@ from broker.replicated.feature_levels import Level
 from broker.task_health import FATAL_ERRORS
 from dledger.catalog import Epoch, MemberState, Status
 from dledger.codes import RequestCode as Code
-from dledger.errors import DLedgerError
+from dledger.errors import DLedgerError, InvalidParameterError
 from dledger.group_origin import GroupOrigin
 from dledger.remoting.bodies.catalog import Response, StatusRequest
 from dledger.remoting.bodies.migration import decode_body
 
 LEVEL: Final = Level.GROUP_FILTERS
 TIMEOUT_S: Final = 3.0
+LEAD_MS_MAX: Final = (
+    1000 * 365 * 86_400_000
+)  # of an epoch over the clock, so that others can follow
 
 
 class Peers:
@@ -32,6 +35,7 @@ class Peers:
     Attributes:
         heard: The latest status of each other member.
         heard_s: When it arrived, on the monotonic clock.
+        failures: Why `ask` last left a member out.
     """
 
     def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
@@ -39,6 +43,7 @@ class Peers:
         self._others = others
         self.heard: dict[str, Status] = {}
         self.heard_s: dict[str, float] = {}
+        self.failures: dict[str, str] = {}
 
     def status(self) -> Status:
         """Return this member's status, as applied on this replica."""
@@ -84,6 +89,10 @@ class Peers:
 
     async def hear(self, other: Status) -> None:
         """Record another member's status, and commit its promise if that is higher."""
+        if other.promise.time_ms > self._context.clock.wall_ms() + LEAD_MS_MAX:
+            raise InvalidParameterError(
+                f"the epoch {other.promise.time_ms} is too far in the future"
+            )
         own = self.status()
         self.heard[other.name], self.heard_s[other.name] = other, self._context.clock.monotonic()
         if own.level >= LEVEL and rules.is_news(own, other):
@@ -115,6 +124,6 @@ class Peers:
                 return Status(name=name)
             except FATAL_ERRORS:
                 raise
-            except DLedgerError:
-                continue
+            except DLedgerError as error:
+                self.failures[name] = str(error)
         return None

@@ -89,10 +89,11 @@ class TakeOver:
             found |= await peers.ask(names)
             await self._copier.fetch_greatest(found.values())
         if missing := sorted(rules.present(directory, peers.members()) - skipped - found.keys()):
+            first = missing[0]
             raise ChangeRefusedError(
-                f"no leader of {', '.join(missing)} responds: start it, or run `dledger "
-                f"broker-group forget {missing[0]}` if it is gone for good, or else `dledger "
-                f"catalog move {name} --force --without {missing[0]}`"
+                f"the take-over needs {', '.join(missing)} ({peers.failures.get(first)}): start or "
+                f"repair it, or run `dledger broker-group forget {first}` if it is gone for good, "
+                f"or else `dledger catalog move {name} --force --without {first}`"
             )
         own = peers.status()
         return directory, [each for each in found.values() if not rules.is_foreign(own, each)]

@@ -47,6 +47,7 @@ LONG_POLLS = frozenset(
         RequestCode.POP_MESSAGE,
         RequestCode.POP_LITE_MESSAGE,
         RequestCode.NOTIFICATION,
+        RequestCode.FETCH_CATALOG,
     }
 )
 

@@ -5,9 +5,12 @@ import contextlib
 import logging
 import shutil
 from collections import Counter
+from functools import partial
 from random import Random
+from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from broker.catalog.peers import Peers
 from broker.catalog.service import FETCH_WAIT_S, NoOwnerError
@@ -18,13 +21,24 @@ from broker.replicated.feature_levels import NEWEST, Level
 from broker.replicated.forced_switch import RewindConsumers
 from cli.operations.extend import join
 from cli.operations.retire import Retirement
-from dledger.catalog import NO_EPOCH, NO_VERSION, Change, MemberState, Outcome
+from dledger.access.credentials import make_credentials, write_credentials
+from dledger.catalog import NO_EPOCH, NO_VERSION, Change, Epoch, MemberState, Outcome, Status
 from dledger.codes import RequestCode as Code
-from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterError
+from dledger.codes import ResponseCode
+from dledger.errors import (
+    BrokerResponseError,
+    CommitTimeoutError,
+    DiskFullError,
+    DLedgerError,
+    InvalidParameterError,
+    RequestTimeoutError,
+)
 from dledger.findings import Finding, Kind
 from dledger.raft.node import RaftNode
-from dledger.remoting.bodies.migration import decode_body
+from dledger.remoting.bodies.catalog import ChangeRequest, StatusRequest
+from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.client import RemotingClient
+from nameserver.server import NameserverConfig
 from tests.support.broker_groups import broker_groups
 from tests.support.brokers import TestClient, single_broker
 from tests.support.waiting import until
@@ -124,6 +138,7 @@ async def test_a_change_is_written_only_if_the_rows_have_the_expected_versions(t
         assert sorted(outcomes) == [Outcome.WRITTEN, Outcome.CONFLICT]
         winner = b"b" if outcomes[0] is Outcome.WRITTEN else b"c"
         assert [await value(groups, it, key) for it in (B, C) for key in "kl"] == [winner] * 4
+        await put(groups, A, "")  # an entry that cannot be decoded would stop all replicas
 
 
 async def test_a_sync_sees_every_acknowledged_change_or_names_the_owner(tmp_path):
@@ -288,7 +303,7 @@ async def test_silence_moves_nothing_but_is_reported(tmp_path):
         await asyncio.sleep(40)
         (text,) = await findings(groups, B)
         assert f"{A}, is unavailable" in text
-        with pytest.raises(BrokerResponseError, match=f"no leader of {A} responds"):
+        with pytest.raises(BrokerResponseError, match=f"take-over needs {A}"):
             await groups.admin.catalog().move(B)
         assert await groups.status(B) == before
         await groups.start(A)
@@ -407,3 +422,78 @@ async def test_two_catalogs_refuse_each_other_until_one_is_dropped(tmp_path):
         assert await value(groups, C, "own") is None
         await asyncio.sleep(2 * FETCH_WAIT_S + 40)
         assert not [text for name in (A, B, C) for text in await findings(groups, name)]
+
+
+# --- failures and bad input -------------------------------------------------------------------
+
+
+async def test_a_change_that_the_owner_has_not_confirmed_has_an_unknown_outcome(tmp_path):
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        peers = (await groups.catalog(A)).peers
+        commit = peers.commit
+
+        async def commit_too_late(step):
+            await commit(step)
+            raise CommitTimeoutError("no majority in time")
+
+        peers.commit = commit_too_late
+        with pytest.raises(DLedgerError, match="no majority in time") as raised:
+            await put(groups, B, "k")
+        assert await value(groups, A, "k") == b"v" and not raised.value.definite
+
+
+async def test_a_waiting_fetch_does_not_make_its_connection_look_dead(tmp_path, monkeypatch):
+    """Outputs and lookups of ids share the connection, and would fail with it."""
+    monkeypatch.setattr("broker.admin.peer_groups.PeerGroups.run", lambda _: asyncio.sleep(0))
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        await asyncio.sleep(10)
+        owner, client = await groups.leader(A), (await groups.leader(B))._services.client
+        connection = await client.connect(owner.address)
+        monkeypatch.setattr(owner._dispatcher, "handle", lambda *_: None)
+        with pytest.raises(RequestTimeoutError):
+            await client.request(owner.address, Code.GET_METADATA, timeout_s=1)
+        assert not connection.is_closing
+
+
+async def test_a_take_over_names_the_full_disk_that_stops_it_and_ends_later(tmp_path, monkeypatch):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        await groups.owner()
+        with monkeypatch.context() as full:
+            reserve = mock.Mock(side_effect=DiskFullError("no space"))
+            full.setattr((await groups.leader(C)).log, "reserve", reserve)
+            with pytest.raises(BrokerResponseError, match=f"{C} is unavailable: no space"):
+                await groups.admin.catalog().move(B)
+            await asyncio.sleep(20)
+            assert reserve.call_count < 100
+        assert await groups.owner() == B
+
+
+@pytest.mark.parametrize("code", [Code.CATALOG_STATUS, Code.CHANGE_CATALOG])
+async def test_a_request_that_would_stop_every_leader_is_refused(tmp_path, code):
+    """No epoch can follow the last one, and the leader's task decodes the members' rows."""
+    async with single_broker(tmp_path) as (broker, client):
+        peers = broker._services.catalog.peers
+        await until(lambda: peers.status().is_owner)
+        own = peers.status()
+        request = StatusRequest(Status(name=B, promise=Epoch((1 << 62) - 1, A)))
+        if code is Code.CHANGE_CATALOG:
+            request = ChangeRequest(replace(own, name=B), Change({f"member/{C}": b"junk"}))
+        response = await client.call(code, {"brokerName": A}, encode_body(request))
+        assert response.code == ResponseCode.INVALID_PARAMETER
+        assert peers.status() == own
+
+
+async def test_servers_share_the_catalog_under_access_control(tmp_path, monkeypatch, caplog):
+    own = tmp_path / "credentials.toml"
+    write_credentials(own, make_credentials())
+    monkeypatch.setenv("DLEDGER_CREDENTIALS", str(own))
+    closed = partial(NameserverConfig, credentials=own, access="reads")
+    monkeypatch.setattr("tests.support.broker_groups.NameserverConfig", closed)
+    async with broker_groups(tmp_path, A, B, access={"credentials": str(own)}) as groups:
+        await groups.owner()
+        await groups.admin.catalog().move(B)
+        await put(groups, A, "k")
+        assert await groups.owner() == B
+        assert not [it for it in caplog.records if it.levelno >= logging.WARNING]
