@@ -61,6 +61,11 @@ class Peers:
             version=local.copy.version,
         )
 
+    def generation(self) -> int:
+        """Return the time of this member's latest restore or forced switch, or 0."""
+        origin = self._context.raft.identity.origin or GroupOrigin()
+        return max(origin.restored_ms, origin.switched_ms)
+
     def members(self) -> rules.Members:
         """Return the members in this member's copy."""
         return rules.read_members(self._context.store.rows)
@@ -80,10 +85,8 @@ class Peers:
 
     async def promise_own_epoch(self) -> Epoch:
         """Commit a new epoch of this member as its promise, and return it."""
-        context, own = self._context, self.status()
-        origin = context.raft.identity.origin or GroupOrigin()
-        generation = max(origin.restored_ms, origin.switched_ms)
-        epoch = rules.next_epoch(own, generation, context.clock.wall_ms())
+        own = self.status()
+        epoch = rules.next_epoch(own, self.generation(), self._context.clock.wall_ms())
         await self.commit(Promise(own.catalog_id, epoch))
         return epoch
 

@@ -87,6 +87,17 @@ def successors(
     return [own.name] if own.promise.owner == own.name else []
 
 
+def has_quorum(own: Status, generation: int, directory: Directory) -> bool:
+    """Return whether enough nameservers list a member for it to take the catalog over.
+
+    One is enough for a new generation of the owner: a lost site takes its nameservers with it. A
+    former generation cannot claim this, and a new one only until it has begun its epoch.
+    """
+    last = own.version.epoch
+    succeeds_itself = last.owner == own.name and last.generation < generation
+    return directory.has_majority or (succeeds_itself and own.name in directory.registered)
+
+
 def next_epoch(own: Status, generation: int, wall_ms: int) -> Epoch:
     """Return an epoch of this member that exceeds its promise, whatever the clock says."""
     return Epoch(max(wall_ms, own.promise.time_ms + 1), own.name, generation)

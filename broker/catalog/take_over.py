@@ -77,7 +77,7 @@ class TakeOver:
         """Exchange statuses with all members, and take the greatest copy, which may list more."""
         peers, name = self._peers, self._context.config.broker_name
         directory = await peers.directory()
-        if not (directory.has_majority or move.is_forced):
+        if not (move.is_forced or rules.has_quorum(peers.status(), peers.generation(), directory)):
             raise ChangeRefusedError(
                 f"{name} is not registered with a majority of the nameservers: start them, or run "
                 f"`dledger catalog move {name} --force`"

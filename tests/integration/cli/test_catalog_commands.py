@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import socket
+from dataclasses import replace
 
 import pytest
 
@@ -76,9 +78,15 @@ def test_a_restored_owner_takes_over_with_the_newest_copy(tmp_path):
         assert after.version.sequence > before.version.sequence
 
 
-def test_an_owner_that_is_switched_by_force_begins_a_new_epoch():
-    with LocalCluster(1, 2, sites=["east", "west"]) as cluster:
+def test_an_owner_that_is_switched_by_force_begins_a_new_epoch_with_half_of_the_nameservers():
+    with LocalCluster(1, 2, sites=["east", "west"]) as cluster, socket.socket() as lost:
         before = owner(cluster, A, B).status
+        cluster.wait_until_replicated()
+        lost.bind(("127.0.0.1", 0))  # refuses connections, as the nameserver of the east would
+        nameservers = cluster.nameserver, f"127.0.0.1:{lost.getsockname()[1]}"
+        for host in map(cluster._hosts.get, cluster.kill_site("west")):
+            host.config = replace(host.config, nameservers=nameservers)
+            host.start()
         cluster.kill_site("east")
         cluster.switch_site("west", force=True)
         after = owner(cluster, A, B).status
