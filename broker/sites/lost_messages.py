@@ -166,7 +166,8 @@ class LostMessages:
         self._first_read: dict[tuple[str, int], int] = {}  # queue offsets, by topic and queue ID
         self._prepared: dict[int, LostMessage] = {}  # by the queue offset of the half message
         self._history = LostHistory(store)
-        self._delivered: dict[tuple[str, int], tuple[_Place, str]] = {}  # by unique key, born time
+        # By topic, unique key and born time. A retry differs from its original only in the topic.
+        self._delivered: dict[tuple[str, str, int], tuple[_Place, str]] = {}
 
     @property
     def changes(self) -> list[LostChange]:
@@ -192,7 +193,8 @@ class LostMessages:
         if delivered := messages_of(body):
             for it in iter_stored(decode_messages(delivered).messages, decompress=False):
                 place = (it.topic, it.queue_id), it.queue_offset
-                self._delivered[it.unique_key, it.born_timestamp_ms] = place, it.offset_message_id
+                key = it.topic, it.unique_key, it.born_timestamp_ms
+                self._delivered[key] = place, it.offset_message_id
 
     def _with_history(self, lost: LostMessage) -> LostMessage:
         message, history = lost.message, self._history
@@ -200,7 +202,7 @@ class LostMessages:
             return lost
         place: _Place | None = (message.topic, message.queue_id), message.queue_offset
         if lost.due_ms:
-            key = message.unique_key, message.born_timestamp_ms
+            key = message.topic, message.unique_key, message.born_timestamp_ms
             place, seen_id = self._delivered.get(key, (None, message.offset_message_id))
             message.properties.setdefault(Property.FORMER_ID, seen_id)  # as consumers knew it
         is_unknown = message.lite_topic or message.topic.endswith(EXCHANGE_SUFFIX)

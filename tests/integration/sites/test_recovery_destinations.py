@@ -2,17 +2,19 @@
 
 import asyncio
 import sys
+import threading
 
 import pytest
 from kombu import Connection, Exchange, Queue
 
 from cli.errors import CommandError
 from cli.operations.retire import Retirement
-from dledger import Admin, Message, Producer, TransactionProducer, TransactionState
+from dledger import Admin, Message, Producer, PushConsumer, TransactionProducer, TransactionState
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.client.admin.partial_cluster import PartialAdmin
 from dledger.client.admin.users import UserRule
+from dledger.message import Property
 from dledger.testing import LocalCluster
 from tests.integration.access.test_access import SECRET
 from tests.integration.cli.test_sites import as_json, run_command
@@ -177,3 +179,29 @@ def test_a_broker_group_retires_only_after_its_lost_messages_are_recovered():
         assert recover(cluster)["sent"] == 1
         asyncio.run(retire())
         assert [(it.broker_name, it.body) for it in receive(cluster, "t")] == [("broker-a", b"1")]
+
+
+def test_a_delayed_message_keeps_its_id_although_it_was_retried():
+    seen = []
+
+    def fail_once(message):
+        seen.append(message.offset_message_id)
+        if len(seen) == 1:
+            raise RuntimeError("again")
+
+    with two_sites() as cluster:
+        at = {"nameserver": cluster.nameserver}
+        cluster.create_topic("t", queue_count=1)
+        cut_off_west(cluster)
+        with Producer("p", **at) as producer:
+            producer.send(Message("t", b"1"), delay=1)
+        with PushConsumer("h", subscriptions={"t": "*"}, consume_from="earliest", **at) as consumer:
+            running = threading.Thread(target=consumer.run, args=[fail_once])
+            running.start()
+            check_back_until(cluster, lambda: len(seen) == 2)
+            consumer.stop()
+            running.join()
+        lose_and_return(cluster)
+        assert recover(cluster)["sent"] == 1
+        [message] = receive(cluster, "t")
+        assert message.properties[Property.FORMER_ID] == seen[0]
