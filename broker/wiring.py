@@ -25,6 +25,7 @@ from broker.append.deduplication import MessageIdDeduplicator
 from broker.append.validation import MessageEncoder
 from broker.append.write_gate import WriteGate
 from broker.capacity.usage import Usage
+from broker.catalog.access import AccessRows
 from broker.catalog.handlers import CatalogHandlers
 from broker.catalog.service import Catalog
 from broker.clients.assignment import AssignmentHandlers
@@ -435,6 +436,7 @@ def make_services(
     raft.on_members_changed = registrar.members_changed
     # With its own `OtherGroups`, because the polling counts every broker group that has responded.
     catalog = Catalog(context, OtherGroups(context, client))
+    access = AccessRows(context, catalog)
     findings = FindingsHandlers(
         context,
         [
@@ -445,7 +447,7 @@ def make_services(
             DeliveryFindings(context, deliveries),
             JobFindings(context),
             UndeliveredFindings(context),
-            CatalogFindings(context, catalog),
+            CatalogFindings(context, catalog, access),
         ],
     )
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)
@@ -479,6 +481,7 @@ def make_services(
         commits,
         DeletionCleanup(context),
         subscribers,
+        access,  # before `catalog`: with another key, it must stop following before a fetch
         catalog,
     )
     handlers = (
@@ -523,8 +526,8 @@ def make_services(
         RelayHandlers(context, reader, clients, others),
         ConnectionLists(context, others),
         SettingsHandlers(context, live),
-        AccessHandlers(context),
-        TeamHandlers(context),
+        AccessHandlers(context, access),
+        TeamHandlers(context, access),
         MetadataHandlers(context),
         FenceHandlers(context),
         CatalogHandlers(context, catalog, other_groups),

@@ -313,6 +313,7 @@ class Refusal(StrEnum):
     BOUND_QUEUE_FULL = "bound-queue-full"  # the exchange still takes messages for other queues
     RETIRED = "retired"  # the broker group stores no new messages
     PROTECTED = "protected"  # the topic may not be deleted or purged
+    NO_CATALOG_OWNER = "no-catalog-owner"  # a change for the whole cluster must wait for it
 
 
 # dledger's extension fields, which other implementations ignore.

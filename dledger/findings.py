@@ -356,8 +356,8 @@ CATALOG: Final[Mapping[str, Advice]] = {
     ),
     Kind.CATALOG: Advice(
         "operations/broker-groups.md#the-catalog",
-        "see `dledger catalog show`; start or forget a missing broker group, and run "
-        "`dledger broker-group add` for one with another catalog",
+        "see `dledger catalog show`; start or forget a missing broker group, run `dledger "
+        "broker-group add` for one with another catalog, and make users and teams equal",
     ),
     Kind.AGREEMENT: Advice(
         "operations/broker-groups.md", "complete the change while every broker group has a leader"

@@ -54,6 +54,7 @@ from store.state.feature_tables import RowReader
 _LOGIN: Final = "login"
 _MEMBER: Final = "member"
 _DECISIONS_MAX: Final = 10_000
+_EXPIRY_TOLERANCE_MS: Final = 60_000  # each broker group has timed a grace period itself
 _NO_USER: Final = "no user is named; this cluster needs one"
 _INTERVENTIONS: Final = frozenset({Code.SEND_MESSAGE_V2, Code.CONSUMER_SEND_MESSAGE_BACK})
 _SERVERS_ONLY: Final = "only the cluster's own servers ask this"
@@ -160,6 +161,7 @@ class Authorizer:
         self._seal = partial(secret_encryption.seal, credentials.seal_key)
         self._unseal = partial(secret_encryption.unseal, credentials.seal_key)
         self._fingerprint_key = hmac.digest(credentials.seal_key, b"fingerprint", "sha256")
+        self.key_digest = hmac.digest(credentials.seal_key, b"key digest", "sha256")[:16].hex()
         self._rows = rows
         self._clock = clock
         self._report_only = report_only
@@ -205,6 +207,26 @@ class Authorizer:
     def is_sealed(self, name: str, secret: str, sealed: bytes) -> bool:
         """Return whether `sealed` is the encrypted form of a user's `secret`."""
         return self._unseal(name, sealed) == secret
+
+    def is_same_user(self, name: str, one: User, other: User) -> bool:
+        """Return whether two records of a user admit the same. Undecryptable ones do not."""
+        now_ms = self._clock.wall_ms()
+        try:
+            ours, theirs = (
+                {
+                    self._unseal(name, secret.sealed): secret.valid_until_ms
+                    for secret in user.secrets
+                    if not 0 < secret.valid_until_ms <= now_ms
+                }
+                for user in (one, other)
+            )
+        except ConfigError:
+            return False
+        return (
+            (one.is_super, one.is_enabled) == (other.is_super, other.is_enabled)
+            and ours.keys() == theirs.keys()
+            and all(abs(ours[each] - theirs[each]) <= _EXPIRY_TOLERANCE_MS for each in ours)
+        )
 
     def fingerprint(self, name: str, sealed: bytes) -> str:
         """Return a keyed hash of a user's secret, by which broker groups can compare it.
@@ -580,6 +602,12 @@ def principal_of(command: Command) -> tuple[str, str]:
     """Return a request's user name and source address; both empty without access control."""
     principal = command.principal
     return (principal.name, principal.source) if isinstance(principal, Principal) else ("", "")
+
+
+def is_outdated(command: Command) -> bool:
+    """Return whether a request's user, or its rules, have changed since it was authorized."""
+    user = command.principal.user if isinstance(command.principal, Principal) else None
+    return user is not None and not user.is_current
 
 
 def on_behalf_of(command: Command) -> dict[str, object]:

@@ -39,8 +39,8 @@ class User(msgspec.Struct, frozen=True, array_like=True):
 
 
 encode = msgspec.msgpack.Encoder().encode
-_decode_user = msgspec.msgpack.Decoder(User).decode
-_decode_rules = msgspec.msgpack.Decoder(tuple[Rule, ...]).decode
+decode_user = msgspec.msgpack.Decoder(User).decode
+decode_rules = msgspec.msgpack.Decoder(tuple[Rule, ...]).decode
 
 
 def user_row(name: str, user: User | None) -> tuple[bytes, bytes]:
@@ -56,11 +56,9 @@ def rules_row(name: str, rules: Iterable[Rule]) -> tuple[bytes, bytes]:
 
 def read_users(rows: RowReader) -> dict[str, User]:
     """Return all users by name."""
-    return {key[1:].decode(): _decode_user(value) for key, value in rows.scan(ACCESS, USER_PREFIX)}
+    return {key[1:].decode(): decode_user(value) for key, value in rows.scan(ACCESS, USER_PREFIX)}
 
 
 def read_rules(rows: RowReader) -> Mapping[str, tuple[Rule, ...]]:
     """Return the rules of all users by user name."""
-    return {
-        key[1:].decode(): _decode_rules(value) for key, value in rows.scan(ACCESS, RULES_PREFIX)
-    }
+    return {key[1:].decode(): decode_rules(value) for key, value in rows.scan(ACCESS, RULES_PREFIX)}

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from broker.access.authorizer import Authorizer, principal_of
@@ -17,10 +16,9 @@ from broker.access.users import (
     rules_row,
     user_row,
 )
+from broker.catalog.access import AccessRows, Edit
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.replicated.commands import encode_entry
-from broker.replicated.users import ChangeAccess
 from dledger.access.credentials import check_name, check_secret
 from dledger.access.policies import RULES_MAX, Rule, gains, make_rule
 from dledger.codes import LANGUAGE, ResponseCode
@@ -58,10 +56,10 @@ class UserNotFoundError(NotFoundError):
 class AccessHandlers:
     """Handlers that log users in and manage users and their ACL rules."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, access: AccessRows) -> None:
         self._context = context
         self._authorizer = context.authorizer
-        self._lock = asyncio.Lock()  # serializes read-modify-write changes
+        self._access = access
 
     @handles(
         Code.AUTHENTICATE,
@@ -87,13 +85,11 @@ class AccessHandlers:
             InvalidParameterError: A value is invalid, or a different user has the same name.
         """
         requested, name = decode_user(bytes(command.body)), _user_name(command)
-        async with self._lock:
-            await self._context.raft.read_barrier()  # a no-op success must not rely on stale state
+
+        def build() -> Edit:
             users = read_users(self._context.store.rows)
             if name in users and self._is_as_requested(name, users[name], requested):
-                await self._context.raft.apply_barrier()
-                connection.reply(command)
-                return
+                return Edit()
             if name in users or self._is_own(name):
                 raise InvalidParameterError(f"user {name} already exists")
             if len(users) >= USERS_MAX:
@@ -103,9 +99,10 @@ class AccessHandlers:
             secrets = (self._sealed(name, requested.secret or ""),)
             user = User(secrets, _is_super(requested, False), _is_enabled(requested, True))
             self._require_grantable(command, (), is_super=user.is_super)
-            await self._put([user_row(name, user)])
-            self._context.audit(command, f"created user {name}{' (super)' * user.is_super}")
-        await self._context.raft.apply_barrier()
+            record = f"created user {name}{' (super)' * user.is_super}"
+            return Edit([user_row(name, user)], [record])
+
+        await self._change(command, build, name)
         connection.reply(command)
 
     @handles(
@@ -121,11 +118,14 @@ class AccessHandlers:
             InvalidParameterError: A value is invalid.
         """
         requested, name = decode_user(bytes(command.body)), _user_name(command)
-        async with self._lock:
+
+        def build() -> Edit:
             user = self._user(name)
             secrets = user.secrets
             if requested.secret:
                 newest = self._sealed(name, requested.secret)
+                if self._required_authorizer().is_sealed(name, requested.secret, secrets[0].sealed):
+                    newest = secrets[0]  # a repeated request changes nothing
                 secrets = (newest, *self._outgoing(name, user, requested.secret, command))
             changed = User(
                 secrets,
@@ -135,9 +135,10 @@ class AccessHandlers:
             # Setting a user's secret confers all of that user's permissions.
             held = read_rules(self._context.store.rows).get(name, ())
             self._require_grantable(command, held, is_super=user.is_super or changed.is_super)
-            await self._put([user_row(name, changed)])
-            self._context.audit(command, f"changed user {name}: {_differences(user, changed)}")
-        await self._context.raft.apply_barrier()
+            record = f"changed user {name}: {_differences(user, changed)}"
+            return Edit([user_row(name, changed)], [record])
+
+        await self._change(command, build, name)
         connection.reply(command)
 
     @handles(Code.AUTH_DELETE_USER, at=HandledBy.LEADER, requires=[on_user(DELETE)])
@@ -148,18 +149,18 @@ class AccessHandlers:
             UserNotFoundError: The user does not exist.
         """
         name = _user_name(command)
-        async with self._lock:
-            await self._context.raft.read_barrier()  # as in `create_user`
+
+        def build() -> Edit:
             try:
                 user = self._user(name)
             except UserNotFoundError:
-                if not _may_be_done(command):
-                    raise
-            else:
-                self._require_grantable(command, (), is_super=user.is_super)
-                await self._put([user_row(name, None), rules_row(name, ())])
-                self._context.audit(command, f"deleted user {name}")
-        await self._context.raft.apply_barrier()
+                if self._may_be_done(command, name):
+                    return Edit()
+                raise
+            self._require_grantable(command, (), is_super=user.is_super)
+            return Edit([user_row(name, None), rules_row(name, ())], [f"deleted user {name}"], name)
+
+        await self._change(command, build, name)
         connection.reply(command)
 
     @handles(
@@ -195,28 +196,28 @@ class AccessHandlers:
     async def import_users(self, connection: Connection, command: Command) -> None:
         """Create the missing ones of another broker group's users, and respond with their names.
 
+        A broker group that follows the catalog only updates its copy: what that lacks, nobody has.
+
         Raises:
             InvalidParameterError: The secrets were encrypted with another key.
         """
         offered = decode_body(command.body, list[tuple[str, User, tuple[Rule, ...]]])
         for name, user, _ in offered:
             self._check_secrets(name, user)
-        async with self._lock:
-            await self._context.raft.read_barrier()  # as in `create_user`
+        created: list[str] = []
+
+        def build() -> Edit:
             users = read_users(self._context.store.rows)
-            new = {name: (user, rules) for name, user, rules in offered if name not in users}
+            new = [] if self._access.is_following else [it for it in offered if it[0] not in users]
             if len(users) + len(new) > USERS_MAX:
                 raise FlowControlError(f"the limit of {USERS_MAX} users would be exceeded")
-            if new:
-                await self._put(
-                    row
-                    for name, (user, rules) in new.items()
-                    for row in (user_row(name, user), rules_row(name, rules))
-                )
-            for name in new:
-                self._context.audit(command, f"copied user {name} from another broker group")
-        await self._context.raft.apply_barrier()
-        connection.reply(command, body=encode_body(list(new)))
+            created[:] = [name for name, _, _ in new]
+            rows = [user_row(name, user) for name, user, _ in new]
+            rows += [rules_row(name, rules) for name, _, rules in new]
+            return Edit(rows, [f"copied user {name} from another broker group" for name in created])
+
+        await self._change(command, build)
+        connection.reply(command, body=encode_body(created))
 
     # --- rules --------------------------------------------------------------------------------
 
@@ -248,7 +249,8 @@ class AccessHandlers:
         if not new:
             raise InvalidParameterError("the request contains no ACL rule: expected at least one")
         self._context.require(command, of_user(name, UPDATE))
-        async with self._lock:
+
+        def build() -> Edit:
             self._user(name)
             resources = {rule.resource for rule in new}
             held = read_rules(self._context.store.rows).get(name, ())
@@ -256,9 +258,9 @@ class AccessHandlers:
             if len(rules) > RULES_MAX:
                 raise FlowControlError(f"a user can have at most {RULES_MAX} rules")
             self._require_grantable(command, gains(held, rules))
-            await self._put([rules_row(name, rules)])
-            self._context.audit(command, f"granted {name}: {'; '.join(map(str, new))}")
-        await self._context.raft.apply_barrier()
+            return Edit([rules_row(name, rules)], [f"granted {name}: {'; '.join(map(str, new))}"])
+
+        await self._change(command, build, name)
         connection.reply(command)
 
     @handles(
@@ -274,19 +276,22 @@ class AccessHandlers:
         """
         name = _subject(command.ext.get("subject", ""))
         resource = command.ext.get("resource", "").strip()
+        deletion = f"{name} {resource}"
         self._context.require(command, of_user(name, UPDATE))
-        async with self._lock:
-            await self._context.raft.read_barrier()  # as in `create_user`
+
+        def build() -> Edit:
             held = read_rules(self._context.store.rows).get(name, ())
             kept = [rule for rule in held if resource and rule.resource != resource]
             if len(kept) < len(held):
                 self._require_grantable(command, gains(held, kept))
-                await self._put([rules_row(name, kept)])
                 gone = (str(rule) for rule in held if rule not in kept)
-                self._context.audit(command, f"took from {name}: {'; '.join(gone)}")
-            elif not _may_be_done(command):
+                record = f"took from {name}: {'; '.join(gone)}"
+                return Edit([rules_row(name, kept)], [record], deletion)
+            if not self._may_be_done(command, deletion):
                 raise NotFoundError(f"user {name} has no rule on {resource or 'anything'}")
-        await self._context.raft.apply_barrier()
+            return Edit()
+
+        await self._change(command, build, name)
         connection.reply(command)
 
     @handles(
@@ -408,8 +413,17 @@ class AccessHandlers:
             :OLD_MAX
         ]
 
-    async def _put(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        await self._context.raft.submit(encode_entry(ChangeAccess(list(rows))))
+    def _may_be_done(self, command: Command, deletion: str) -> bool:
+        """Return whether deleting a missing user or rule should count as success.
+
+        RocketMQ's tools send the same delete to every replica, and dledger's to every broker group,
+        so every request after the first finds nothing to delete.
+        """
+        return command.client_language != LANGUAGE or self._access.was_deleted(deletion)
+
+    async def _change(self, command: Command, build: Callable[[], Edit], user: str = "") -> None:
+        for record in await self._access.change(command, build, user):
+            self._context.audit(command, record)
 
 
 def _differences(before: User, after: User) -> str:
@@ -419,16 +433,7 @@ def _differences(before: User, after: User) -> str:
         "super" if after.is_super else "no longer super": before.is_super != after.is_super,
         "enabled" if after.is_enabled else "disabled": before.is_enabled != after.is_enabled,
     }
-    return ", ".join(part for part, is_so in parts.items() if is_so) or "nothing"
-
-
-def _may_be_done(command: Command) -> bool:
-    """Return whether deleting a missing user or rule should count as success.
-
-    It does for RocketMQ's tools. They send the same delete to every replica, as if each had its own
-    users, so every request after the first finds nothing to delete.
-    """
-    return command.client_language != LANGUAGE
+    return ", ".join(part for part, is_so in parts.items() if is_so)
 
 
 def _user_name(command: Command) -> str:

@@ -30,6 +30,7 @@ async def read_directory(context: BrokerContext, others: OtherGroups) -> Directo
     )
     return Directory(
         registered={name for each in found.values() for name in each.registered},
+        led={name for each in found.values() for name in each.led},
         listed={name for each in found.values() for name in each.listed},
         marks={name: state for each in found.values() for name, state in each.marks.items()},
         has_majority=not addresses or count > len(found) / 2,
@@ -44,7 +45,8 @@ async def _read(request: Request) -> Directory:
         marks |= dict.fromkeys(await tombstones(request), MemberState.FORGOTTEN)
         remembered = await remembered_groups(request)
         response = await request(RequestCode.GET_BROKER_CLUSTER_INFO, None)
-        registered = decode_cluster_info(response.body).brokers.keys()
+        brokers = decode_cluster_info(response.body).brokers
     except DLedgerError:
         return Directory()
-    return Directory(registered=registered, listed=registered | remembered, marks=marks)
+    led = {name for name, group in brokers.items() if 0 in group.addresses}
+    return Directory(registered={*brokers}, led=led, listed={*brokers, *remembered}, marks=marks)

@@ -29,12 +29,14 @@ class Directory:
 
     Attributes:
         registered: Those with a running replica.
+        led: Those with a leader.
         listed: Those that are registered or remembered.
         marks: Those that were retired or forgotten.
         has_majority: Whether a majority of the nameservers responded, and lists the asking member.
     """
 
     registered: Set[str] = frozenset()
+    led: Set[str] = frozenset()
     listed: Set[str] = frozenset()
     marks: Members = field(default_factory=dict)
     has_majority: bool = False

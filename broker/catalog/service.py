@@ -20,8 +20,8 @@ from broker.replicated.catalog_commands import WriteRows
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.catalog import NO_EPOCH, Change, Outcome, Status
+from dledger.codes import Refusal, ResponseCode
 from dledger.codes import RequestCode as Code
-from dledger.codes import ResponseCode
 from dledger.errors import DLedgerError, RequestError
 from dledger.remoting.bodies.catalog import ChangeRequest
 
@@ -40,11 +40,13 @@ class NoOwnerError(RequestError):
 
     retryable = True
     response_code = ResponseCode.SYSTEM_BUSY
+    refusal = Refusal.NO_CATALOG_OWNER
 
     def __init__(self, own: Status) -> None:
+        without = f" --without {owner}" if (owner := _followed(own)) else ""
         super().__init__(
             f"the owner of the catalog, {own.promise.owner}, is unavailable: start it, or run "
-            f"`dledger catalog move {own.name}`"
+            f"`dledger catalog move {own.name} --force{without}`"
             if own.promise != NO_EPOCH
             else f"there is no catalog yet: all broker groups must run at feature level {LEVEL:d}"
         )

@@ -82,7 +82,7 @@ class TakeOver:
                 f"{name} is not registered with a majority of the nameservers: start them, or run "
                 f"`dledger catalog move {name} --force`"
             )
-        skipped = {name} | ({*move.without} - directory.registered)
+        skipped = {name} | ({*move.without} - directory.led)
         asked, found = set(skipped), dict[str, Status]()
         while names := rules.present(directory, peers.members()) - asked:
             asked |= names

@@ -1,7 +1,8 @@
-"""Findings about the catalog: an owner that is missing for long, and two catalogs in a cluster."""
+"""Findings about the catalog: a missing owner, two catalogs, and users that are not shared."""
 
 from __future__ import annotations
 
+from broker.catalog.access import AccessRows
 from broker.catalog.rules import is_foreign
 from broker.catalog.service import SILENCE_S, Catalog
 from broker.context import BrokerContext
@@ -13,9 +14,10 @@ from dledger.findings import LONG_MS, Finding, Kind, Level
 class CatalogFindings:
     """A source of findings. A cluster that has no catalog yet has none."""
 
-    def __init__(self, context: BrokerContext, catalog: Catalog) -> None:
+    def __init__(self, context: BrokerContext, catalog: Catalog, access: AccessRows) -> None:
         self._context = context
         self._catalog = catalog
+        self._access = access
 
     async def __call__(self, viewer: Viewer) -> list[Finding]:
         """Return the findings."""
@@ -27,4 +29,6 @@ class CatalogFindings:
         since_s, reason = self._catalog.trouble or (now_s, "")
         if own.promise != NO_EPOCH and now_s - since_s > LONG_MS / 1000:
             texts.append(f"{own.name} cannot update its copy of the catalog: {reason}")
+        if obstacle := self._access.obstacle:
+            texts.append(f"{own.name} keeps users and teams of its own, because {obstacle}")
         return [Finding(kind=Kind.CATALOG, level=Level.WARNING, text=text) for text in texts]

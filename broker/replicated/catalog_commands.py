@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from broker.replicated import catalog_table as table
-from broker.replicated import fence
+from broker.replicated import fence, users
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.catalog_table import Local, Slot
 from dledger.catalog import NO_EPOCH, Change, Epoch, Outcome, Page, Row, Version
@@ -63,7 +63,13 @@ class LeaveCatalog(msgspec.Struct, frozen=True, array_like=True, tag=6):
     epoch: Epoch
 
 
-Step = Promise | BeginEpoch | WriteRows | StorePage | SweepSpare | LeaveCatalog
+class FollowAccess(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Take users and teams from the copy from now on; with `NO_VERSION`, stop. Result: True."""
+
+    publication: Version
+
+
+Step = Promise | BeginEpoch | WriteRows | StorePage | SweepSpare | LeaveCatalog | FollowAccess
 
 
 class UpdateCatalog(msgspec.Struct, frozen=True, array_like=True):
@@ -74,9 +80,11 @@ class UpdateCatalog(msgspec.Struct, frozen=True, array_like=True):
 
 def apply(batch: WriteBatch, command: UpdateCatalog, effects: AppliedEffects) -> int:
     """Apply a step, and return its result."""
-    local = table.read_local(batch.rows)
+    local, before = table.read_local(batch.rows), users.versions(batch.rows)
     result = _apply_step(batch.rows, local, command.step)
     table.put_local(batch.rows, local)
+    if users.versions(batch.rows) != before:
+        effects.settings |= users.mirror(batch.rows) > 0
     effects.catalog = True
     return int(result)
 
@@ -98,6 +106,9 @@ def _apply_step(rows: RowChanges, local: Local, step: Step) -> int:
             return True
         case LeaveCatalog():
             return _leave(rows, local, step)
+        case FollowAccess():
+            users.follow(rows, step.publication)
+            return True
 
 
 def _promise(local: Local, step: Promise) -> bool:

@@ -10,7 +10,6 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated.users import ChangeAccess
 from dledger.teams import Team
 from store.state.feature_tables import ACCESS, RowReader
 
@@ -18,10 +17,9 @@ _PREFIX: Final = b"t"
 _decode = msgspec.msgpack.Decoder(Team).decode
 
 
-def put_team(name: str, team: Team | None) -> ChangeAccess:
-    """Return the command that stores a team, or that deletes it if `team` is None."""
-    value = b"" if team is None else msgspec.msgpack.encode(team)
-    return ChangeAccess([(_PREFIX + name.encode(), value)])
+def team_row(name: str, team: Team | None) -> tuple[bytes, bytes]:
+    """Return the row that stores a team, or that deletes it if `team` is None."""
+    return _PREFIX + name.encode(), b"" if team is None else msgspec.msgpack.encode(team)
 
 
 def read_teams(rows: RowReader) -> list[Team]:

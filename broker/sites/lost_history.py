@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final
 
@@ -12,12 +12,14 @@ import msgspec
 from broker.dedup.log_rows import rows_of
 from broker.replicated.attached_commands import DecodedAttachedCommand, decode_attached
 from broker.replicated.attached_offsets import ATTACHED_OFFSET
+from broker.replicated.catalog_commands import UpdateCatalog, WriteRows
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.dedup_table import IdRow, split_digests
 from broker.replicated.pop_commands import ATTACHED_FINAL_ACK, Ack
 from broker.replicated.pop_table import offsets_of, unpack_bits
 from broker.replicated.state_machine import Buffer, Entry
+from broker.replicated.users import PUBLICATION, SHARED, ChangeAccess
 from broker.system_topics import is_tool_group
 from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.dedup import DIGEST_ID_PREFIX
@@ -134,10 +136,20 @@ def _changes(body: Buffer) -> Iterator[LostChange]:
         case CommandType.PUT_SETTINGS:
             for name, value in decode_entry(body).values:
                 yield LostChange(f"set {name} to {value}")
-        case CommandType.CHANGE_ACCESS:
-            for key, value in decode_entry(body).rows:
+        case CommandType.CHANGE_ACCESS | CommandType.UPDATE_CATALOG:
+            for key, value in _access_rows(decode_entry(body)):
                 if kind := _ACCESS_ROWS.get(key[:1]):
                     verb = "created or changed" if value else "deleted"
                     yield LostChange(f"{verb} {kind} {key[1:].decode(errors='replace')}")
         case type_ if type_ in _CHANGES:
             yield LostChange(_CHANGES[type_].format(decode_entry(body)))
+
+
+def _access_rows(command: ChangeAccess | UpdateCatalog) -> Sequence[tuple[bytes, bytes | None]]:
+    """Return the users, rules and teams that a request has changed. Copies of them do not count."""
+    if isinstance(command, ChangeAccess):
+        return command.rows
+    if not isinstance(command.step, WriteRows) or PUBLICATION in command.step.change.values:
+        return []
+    rows = command.step.change.values.items()
+    return [(key[len(SHARED) :].encode(), value) for key, value in rows if key.startswith(SHARED)]

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.access.permissions import UPDATE, checks, on_cluster
+from broker.catalog.access import AccessRows, Edit
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level, LevelTooLowError
-from broker.replicated.teams import put_team
+from broker.replicated.teams import team_row
 from broker.teams.reports import team_reports
 from dledger.codes import RequestCode as Code
 from dledger.remoting.bodies.migration import decode_body, encode_body
@@ -30,9 +30,9 @@ _LEVEL_POLL_S: Final = 0.1
 class TeamHandlers:
     """Handlers for the administration of teams."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, access: AccessRows) -> None:
         self._context = context
-        self._turn = asyncio.Lock()
+        self._access = access
 
     @handles(Code.SET_TEAM, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def put(self, connection: Connection, command: Command) -> None:
@@ -65,16 +65,21 @@ class TeamHandlers:
 
     async def _store(self, command: Command, name: str, build: Callable[[], Team | None]) -> None:
         context = self._context
-        async with self._turn:  # a change is based on the outcome of the previous one
+
+        def edit() -> Edit:
             context.gate.check()
             before, team = properties_of(context.teams.by_name.get(name)), build()
-            await context.raft.submit(encode_entry(put_team(name, team)))
-        after = properties_of(team)
-        for key in sorted({key for key, _ in before.items() ^ after.items()}):
-            change = f"set {key}={after[key]}" if key in after else f"unset {key}"
-            context.audit(command, f"{change} of team {name}")
-        logger.info("team %s: team=%s", "created or updated" if team else "deleted", name)
-        await context.raft.apply_barrier()
+            after = properties_of(team)
+            records = [
+                f"{f'set {key}={after[key]}' if key in after else f'unset {key}'} of team {name}"
+                for key in sorted({key for key, _ in before.items() ^ after.items()})
+            ]
+            return Edit([team_row(name, team)], records)
+
+        for record in await self._access.change(command, edit):
+            context.audit(command, record)
+        verb = "created or updated" if name in context.teams.by_name else "deleted"
+        logger.info("team %s: team=%s", verb, name)
 
     async def _wait_for_level(self) -> None:
         """Give a new broker group the moment that it needs to raise its feature level."""

@@ -48,8 +48,8 @@ def move(
         typer.Option(
             "--without",
             metavar="BROKER_GROUP",
-            help="With --force: skip a broker group that is down. Changes that only it has are "
-            "lost. Repeatable.",
+            help="With --force: skip a broker group without a leader. Changes that only it has "
+            "are lost. Repeatable.",
         ),
     ] = None,
     nameserver: NameserverOption = None,

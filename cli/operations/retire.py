@@ -312,10 +312,11 @@ class Retirement:
         """
         is_current = self._name not in await self._migration.fenced()
         for name in succession.staying:
-            if is_current and (users := await self._migration.copy_users(self._name, name)):
+            users = await self._migration.copy_users(self._name, name) if is_current else []
+            if users:
                 self._report(f"{name}: copied the users {_some(users)}")
-            missing = sorted(succession.own.users.keys() - succession.staying[name].users.keys())
-            if missing and not is_current:
+            known = {*succession.staying[name].users, *users}
+            if missing := sorted(succession.own.users.keys() - known):
                 self._report(
                     f"warning: {name} lacks the users {_some(missing)}, which may have been "
                     "deleted; create those that you still need"

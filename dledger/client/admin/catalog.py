@@ -39,7 +39,7 @@ class Catalog:
         Args:
             broker_name: The new owner.
             force: Do not require a majority of the nameservers.
-            without: Broker groups to skip if they are not registered. Requires `force`. Changes
+            without: Broker groups to skip if they have no leader. Requires `force`. Changes
                 that only they have are lost.
         """
         if without and not force:

@@ -43,7 +43,7 @@ class Move(Struct, frozen=True):
 
     Attributes:
         is_forced: Whether a minority of the nameservers is enough.
-        without: Members to skip if they are not registered.
+        without: Members to skip if they have no registered leader.
     """
 
     is_forced: bool = False

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from broker.catalog.service import Catalog
-from broker.replicated import offset_bases
+from broker.replicated import offset_bases, users
 from broker.replicated.catalog_table import read_local, read_rows
 from dledger.catalog import Epoch, Row, Status, Version
 from jepsen_tests.sim.world import World
@@ -49,7 +49,7 @@ class CatalogOracle:
         self._latest.clear()
 
     def is_settled(self) -> bool:
-        """Return whether there is one owner, and all running broker groups have its rows."""
+        """Return whether there is one owner, and all running broker groups have equal rows."""
         leaders = [world.leader() for world in self._running.values()]
         stores = [host.app.broker.store for host in leaders if host is not None]
         states = [read_local(store.rows) for store in stores]
@@ -58,6 +58,7 @@ class CatalogOracle:
             and sum(each.is_owner for each in states) == 1
             and len({(each.catalog_id, each.promise, each.copy.version) for each in states}) == 1
             and len({tuple(read_rows(store.rows)) for store in stores}) == 1
+            and len({tuple(users.own_rows(store.rows).items()) for store in stores}) == 1
         )
 
     def _observe(self, catalog: Catalog) -> None:
@@ -70,6 +71,9 @@ class CatalogOracle:
         rows = read_rows(store.rows)
         if self._histories.setdefault(status.version, rows) != rows:
             self._violated("catalog-history", f"{status.name} has other rows in {status.version}")
+        own = users.own_rows(store.rows)
+        if users.is_following(store.rows) and own != users.shared_rows(store.rows):
+            self._violated("catalog-teams", f"{status.name} follows other teams than it has: {own}")
         writer = status.name, seen.generation
         if status.is_owner and self._writers.setdefault(status.promise, writer) != writer:
             self._violated("catalog-writer", f"{writer} continues {status.promise}")

@@ -43,6 +43,7 @@ from broker.replicated import (
     pop_discards,
     pop_stocks,
     pop_table,
+    users,
 )
 from broker.send import unacknowledged
 from broker.sites import lost_messages
@@ -544,5 +545,10 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "a take-over of the catalog asks only the former owner",
         "many-broker-groups",
         (TakeOver, "_ask_all", _ask_former_owner),
+    ),
+    "copied-team-ignored": application_fault(
+        "a broker group does not apply the teams in its copy of the catalog",
+        "many-broker-groups team-quota",
+        (users, "mirror", lambda _rows: 0),
     ),
 }

@@ -45,5 +45,7 @@ async def test_a_login_is_to_be_retried_until_the_log_is_applied(tmp_path):
         for name in configs.keys() - {first.replica_id}:
             await restart(name)
         await until(is_admitted)
+        authorizer = brokers[first.replica_id]._services.context.authorizer
+        await until(lambda: not authorizer.is_replaying())  # the catalog's entries follow
         assert (await log_in(client, "ann", "wrong")).code == ResponseCode.NO_PERMISSION
         await client.close()

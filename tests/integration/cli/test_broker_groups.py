@@ -194,14 +194,14 @@ def test_secrets_under_another_key_are_refused(one: Operator, monkeypatch) -> No
     name, call = one.cluster.add_group(1), OtherGroups.call
 
     def renamed(self, target, code, body, **options):
-        if code != RequestCode.EXCHANGE_TOPIC_GROUPS:
+        if code == RequestCode.IMPORT_USERS:
             # A secret can be decrypted only under its user's name.
             body = [("other", *rest) for _, *rest in body]
         return call(self, target, code, body, **options)
 
     monkeypatch.setattr(OtherGroups, "call", renamed)
     assert "the same access.credentials" in one.run("broker-group add", name, code=1)
-    assert one.metadata(name).users == {}
+    assert "other" not in one.metadata(name).users
 
 
 def test_retiring_moves_timers_retries_dead_letters_and_sole_topics(two: Operator) -> None:

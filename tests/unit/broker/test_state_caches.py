@@ -33,6 +33,7 @@ KEPT = {
     "ack_and_send/command_entries.py:CommandEntries": ("requests in flight", None),
     "ack_and_send/forwarder.py:OutputForwarder": (LEADER_ONLY, None),
     "ack_and_send/rounds.py:CompletionRounds": ("requests in flight", None),
+    "catalog/access.py:AccessRows": (LEADER_ONLY, None),
     "catalog/peers.py:Peers": (LEADER_ONLY, None),
     "catalog/service.py:Catalog": (LEADER_ONLY, None),
     "clients/crashes.py:CrashHandlers": (LEADER_ONLY, None),
