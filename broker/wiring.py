@@ -530,7 +530,7 @@ def make_services(
         TeamHandlers(context, access),
         MetadataHandlers(context),
         FenceHandlers(context),
-        CatalogHandlers(context, catalog, other_groups),
+        CatalogHandlers(context, catalog, access, other_groups),
         UserCopyHandlers(context, other_groups),
         RemainingMessagesHandlers(context, task_queues),
         ExportHandlers(context, timers, exporter),

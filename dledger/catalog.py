@@ -49,6 +49,7 @@ class Status(Struct, frozen=True, kw_only=True):
         promise: The highest epoch that it has seen.
         is_owner: Whether it writes the catalog in that epoch.
         version: That of its copy, or `NO_VERSION`.
+        keeps_own_users: Whether it cannot follow the published users and teams.
     """
 
     name: str
@@ -58,6 +59,7 @@ class Status(Struct, frozen=True, kw_only=True):
     promise: Epoch = NO_EPOCH
     is_owner: bool = False
     version: Version = NO_VERSION
+    keeps_own_users: bool = False
 
 
 class Row(Struct, frozen=True, array_like=True):

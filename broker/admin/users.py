@@ -196,7 +196,7 @@ class AccessHandlers:
     async def import_users(self, connection: Connection, command: Command) -> None:
         """Create the missing ones of another broker group's users, and respond with their names.
 
-        A broker group that follows the catalog only updates its copy: what that lacks, nobody has.
+        A broker group that follows the catalog only updates its copy, once that has had a user.
 
         Raises:
             InvalidParameterError: The secrets were encrypted with another key.
@@ -208,7 +208,7 @@ class AccessHandlers:
 
         def build() -> Edit:
             users = read_users(self._context.store.rows)
-            new = [] if self._access.is_following else [it for it in offered if it[0] not in users]
+            new = [it for it in offered if it[0] not in users] if self._access.takes_copies else []
             if len(users) + len(new) > USERS_MAX:
                 raise FlowControlError(f"the limit of {USERS_MAX} users would be exceeded")
             created[:] = [name for name, _, _ in new]

@@ -8,8 +8,8 @@ Its state machine then keeps them equal. A member that does not follow changes o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 import msgspec
@@ -22,12 +22,19 @@ from broker.context import BrokerContext
 from broker.replicated import users as table
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.catalog_commands import FollowAccess
-from broker.replicated.catalog_table import PAGE_BYTES_MAX, read_row
+from broker.replicated.catalog_table import PAGE_BYTES_MAX, read_row, read_rows
 from broker.replicated.commands import encode_entry
+from broker.replicated.teams import TEAM_PREFIX, decode_team
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.catalog import NO_VERSION, Change, MemberState, Outcome
-from dledger.errors import DLedgerError, FlowControlError, InvalidParameterError
+from dledger.errors import (
+    ChangeRefusedError,
+    ConfigError,
+    DLedgerError,
+    FlowControlError,
+    InvalidParameterError,
+)
 from dledger.remoting.commands import Command
 
 PATIENCE_S: Final = 2.0  # for the owner's response, and for a turn among conflicting changes
@@ -65,11 +72,7 @@ class _Publication(msgspec.Struct, frozen=True):
 
 
 class AccessRows(Service):
-    """The writer of users, rules and teams, which also makes this member publish or follow.
-
-    Attributes:
-        obstacle: Why this leader cannot follow the published rows, or "".
-    """
+    """The writer of users, rules and teams, which also makes this member publish or follow."""
 
     def __init__(self, context: BrokerContext, catalog: Catalog) -> None:
         self._context = context
@@ -78,12 +81,61 @@ class AccessRows(Service):
         self._lock = asyncio.Lock()  # a change is based on the outcome of the previous one
         self._review_wanted = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self.obstacle = ""
+
+    @property
+    def obstacle(self) -> str:
+        """Why this leader cannot follow the published rows, or ""."""
+        return self._catalog.peers.obstacle
 
     @property
     def is_following(self) -> bool:
         """Whether this member's rows are those of its copy of the catalog."""
         return table.is_following(self._context.store.rows)
+
+    @property
+    def takes_copies(self) -> bool:
+        """Whether a copied user cannot be one that was deleted from the catalog."""
+        prefix = table.SHARED + USER_PREFIX.decode()
+        return not (self.is_following and read_rows(self._context.store.rows, prefix))
+
+    def check(self, change: Change) -> None:
+        """Check another member's change. A row that cannot be read would stop every replica.
+
+        Raises:
+            InvalidParameterError: A row is invalid.
+            ChangeRefusedError: The rows are for members with access control, unlike this one.
+        """
+        found, key = self._publication() or _Publication(), table.PUBLICATION
+        try:
+            if key in change.values:
+                found = decode(change.values[key] or b"", type=_Publication)
+            for key, value in change.values.items():
+                if key == table.LAST_CHANGE and value:
+                    decode(value, type=dict[str, int])
+                elif key.startswith(table.SHARED) and value:
+                    self._check_row(key.removeprefix(table.SHARED).encode(), value, found)
+        except (ValueError, ConfigError) as error:
+            raise InvalidParameterError(f"the row {key[:80]!r} is invalid: {error}") from error
+        is_ours = {table.PUBLICATION, table.LAST_CHANGE} & change.values.keys() or any(
+            each.startswith(table.SHARED) for each in change.values
+        )
+        if is_ours and found.key_digest and not self._key_digest:  # anyone may have sent it
+            raise ChangeRefusedError(
+                f"{self._context.config.broker_name} owns the catalog but has no access control: "
+                "set its access.credentials, or choose another owner with `dledger catalog move`"
+            )
+
+    def _check_row(self, key: bytes, value: bytes, publication: _Publication) -> None:
+        kind, name, authorizer = key[:1], key[1:].decode(), self._context.authorizer
+        if kind == RULES_PREFIX:
+            decode_rules(value)
+        elif kind == TEAM_PREFIX:
+            decode_team(value)
+        elif kind != USER_PREFIX or not (user := decode_user(value)).secrets:
+            raise ValueError("expected a user with a secret, its rules or a team")
+        elif authorizer and user.is_enabled and self._has_key(publication):
+            for secret in user.secrets:
+                authorizer.fingerprint(name, secret.sealed)
 
     def was_deleted(self, deletion: str) -> bool:
         """Return whether a recent `Edit` had this deletion. Tools send it to all members."""
@@ -175,7 +227,7 @@ class AccessRows(Service):
         """Stop the leader's task."""
         if self._task is not None:
             self._task.cancel()
-        self._task, self.obstacle = None, ""
+        self._task, self._catalog.peers.obstacle = None, ""
 
     def close(self) -> None:
         """Stop as after losing the leadership."""
@@ -191,27 +243,53 @@ class AccessRows(Service):
             self._review_wanted.clear()
             async with self._lock:
                 await self._review()
+            with self._retried():
+                await self._replace_unfollowed()
             await asyncio.sleep(REVIEW_GAP_S)
 
+    async def _replace_unfollowed(self) -> None:
+        """As the owner, publish again if every active member states that it cannot follow.
+
+        No change would ever reach the published rows, but each new member would take them.
+        """
+        peers = self._catalog.peers
+        if not (self.obstacle and peers.status().is_owner):
+            return
+        active = {name for name, state in peers.members().items() if state is MemberState.ACTIVE}
+        version = read_row(self._context.store.rows, table.PUBLICATION).version
+        statuses = [peers.status(), *(await peers.ask(active)).values()]
+        if active <= {it.name for it in statuses if it.keeps_own_users}:
+            async with self._lock:
+                if version == read_row(self._context.store.rows, table.PUBLICATION).version:
+                    await self._publish()
+
     async def _review(self, *, may_replace_key: bool = False) -> None:
-        """Publish or follow if that is possible now. After a failure, the task tries again."""
+        """Publish or follow if that is possible now."""
         catalog, peers = self._catalog, self._catalog.peers
-        try:
-            if self.is_following and not self._has_key(self._publication()):
-                await peers.commit(FollowAccess(NO_VERSION))  # it could not decrypt new secrets
+        with self._retried():
+            if self.is_following and not self._has_key(self._publication(), may_replace_key):
+                await peers.commit(FollowAccess(NO_VERSION))
             while self._next_step(may_replace_key):
                 if catalog.trouble:
-                    return self._review_wanted.set()
+                    self._review_wanted.set()
+                    return
                 await self._sync()  # an outdated copy could be equal by chance
                 if step := self._next_step(may_replace_key):
                     await step()
+
+    @contextmanager
+    def _retried(self) -> Iterator[None]:
+        """Make the task try again after a failure."""
+        try:
+            yield
         except FATAL_ERRORS:
             raise
         except DLedgerError:
             self._review_wanted.set()
 
     def _next_step(self, may_replace_key: bool) -> Callable[[], Awaitable[object]] | None:
-        context, peers, self.obstacle = self._context, self._catalog.peers, ""
+        context, peers = self._context, self._catalog.peers
+        peers.obstacle = ""
         if self.is_following or len(peers.members()) < 2:
             return None
         rows, own, found = context.store.rows, peers.status(), self._publication()
@@ -224,15 +302,17 @@ class AccessRows(Service):
         is_equal = mine.keys() == theirs.keys() and all(
             self._is_same(key, value, theirs[key]) for key, value in mine.items()
         )
-        if not self._has_key(found):
+        if not self._has_key(found, may_replace_key):
             if is_equal and (may_replace_key or not found.key_digest):
                 return self._publish
-            self.obstacle = "its access.credentials has another seal_key"
         elif is_equal or is_new:
             version = read_row(rows, table.PUBLICATION).version
             return lambda: peers.commit(FollowAccess(version))
-        else:
-            self.obstacle = "they differ from those in the catalog"
+        peers.obstacle = (
+            "its access.credentials has another seal_key"
+            if found.key_digest and not self._has_key(found)
+            else "they differ from those in the catalog"
+        )
         return None
 
     def _is_same(self, key: bytes, one: bytes, other: bytes) -> bool:
@@ -264,6 +344,10 @@ class AccessRows(Service):
         raw = read_row(self._context.store.rows, table.PUBLICATION).value
         return decode(raw, type=_Publication) if raw else None
 
-    def _has_key(self, found: _Publication | None) -> bool:
-        """Return whether this member can decrypt the published secrets, or has no need to."""
-        return found is not None and self._key_digest in ("", found.key_digest)
+    def _has_key(self, found: _Publication | None, is_changing: bool = False) -> bool:
+        """Return whether this member can decrypt the published secrets, or has no need to.
+
+        One without access control admits anyone, so it may only read the rows of those with it.
+        """
+        is_reader = not (self._key_digest or is_changing)
+        return found is not None and (is_reader or self._key_digest == found.key_digest)

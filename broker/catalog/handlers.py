@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from broker.access.permissions import GET, SERVERS, UPDATE, on_cluster
 from broker.catalog import rules
+from broker.catalog.access import AccessRows
 from broker.catalog.service import Catalog
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
@@ -28,9 +29,12 @@ from dledger.remoting.server import Connection
 class CatalogHandlers:
     """Handlers that exchange statuses and rows, and that show and move the catalog."""
 
-    def __init__(self, context: BrokerContext, catalog: Catalog, others: OtherGroups) -> None:
+    def __init__(
+        self, context: BrokerContext, catalog: Catalog, access: AccessRows, others: OtherGroups
+    ) -> None:
         self._context = context
         self._catalog = catalog
+        self._access = access
         self._peers = catalog.peers
         self._others = others
 
@@ -62,6 +66,7 @@ class CatalogHandlers:
         if any(key.startswith(rules.MEMBER) for key in request.change.values):
             raise InvalidParameterError("only the owner of the catalog changes the members' rows")
         if request.status.catalog_id == self._peers.status().catalog_id:
+            self._access.check(request.change)
             outcome = await self._catalog.write(request.change)
         connection.reply(command, body=encode_body(Response(self._peers.status(), None, outcome)))
 

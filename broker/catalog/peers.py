@@ -36,6 +36,7 @@ class Peers:
         heard: The latest status of each other member.
         heard_s: When it arrived, on the monotonic clock.
         failures: Why `ask` last left a member out.
+        obstacle: Why this leader cannot follow the published users and teams, or "".
     """
 
     def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
@@ -44,6 +45,7 @@ class Peers:
         self.heard: dict[str, Status] = {}
         self.heard_s: dict[str, float] = {}
         self.failures: dict[str, str] = {}
+        self.obstacle = ""
 
     def status(self) -> Status:
         """Return this member's status, as applied on this replica."""
@@ -59,6 +61,7 @@ class Peers:
             promise=local.promise,
             is_owner=local.is_owner,
             version=local.copy.version,
+            keeps_own_users=bool(self.obstacle),
         )
 
     def generation(self) -> int:

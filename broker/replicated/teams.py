@@ -13,15 +13,15 @@ import msgspec
 from dledger.teams import Team
 from store.state.feature_tables import ACCESS, RowReader
 
-_PREFIX: Final = b"t"
-_decode = msgspec.msgpack.Decoder(Team).decode
+TEAM_PREFIX: Final = b"t"
+decode_team = msgspec.msgpack.Decoder(Team).decode
 
 
 def team_row(name: str, team: Team | None) -> tuple[bytes, bytes]:
     """Return the row that stores a team, or that deletes it if `team` is None."""
-    return _PREFIX + name.encode(), b"" if team is None else msgspec.msgpack.encode(team)
+    return TEAM_PREFIX + name.encode(), b"" if team is None else msgspec.msgpack.encode(team)
 
 
 def read_teams(rows: RowReader) -> list[Team]:
     """Return all teams, sorted by name."""
-    return [_decode(value) for _, value in rows.scan(ACCESS, _PREFIX)]
+    return [decode_team(value) for _, value in rows.scan(ACCESS, TEAM_PREFIX)]

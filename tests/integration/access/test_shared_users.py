@@ -74,13 +74,17 @@ async def shared(groups, *names):
     await until(settled, "all follow the catalog")
 
 
-async def obstacle(groups, name):
+async def access_rows(groups, name):
     [found] = [
         service
         for service in (await groups.leader(name))._services.listeners
         if isinstance(service, access.AccessRows)
     ]
-    return found.obstacle
+    return found
+
+
+async def obstacle(groups, name):
+    return (await access_rows(groups, name)).obstacle
 
 
 async def create_at(groups, name, user, secret=OLD):
@@ -395,3 +399,87 @@ def test_a_forced_switch_lists_the_lost_changes_of_the_owner():
 
     assert lost({"access/uann": None, "access-change": b"x"}) == [(b"uann", None)]
     assert not lost({"access/uann": b"x", "access-publication": b"x"})
+
+
+@contextlib.asynccontextmanager
+async def upgraded(directory, secure, levels, **found):
+    """Yield broker groups with a topic and these users, of which the first has published its."""
+    names = [f"broker-{letter}" for letter in found]
+    levels.update(dict.fromkeys(names, Level.DATA_IN_LOG))
+    async with broker_groups(directory, *names, **secure) as groups:
+        await asyncio.sleep(5)
+        await groups.admin.create_topic("t")
+        for name, people in zip(names, found.values(), strict=True):
+            for user in people:
+                await create_at(groups, name, user)
+        async with contextlib.AsyncExitStack() as held:
+            for name in names[1:]:
+                await held.enter_async_context((await access_rows(groups, name))._lock)
+            levels.clear()
+            await groups.owner()
+            await shared(groups, A)
+        await asyncio.sleep(5)
+        yield groups
+
+
+async def test_add_copies_the_users_to_a_publisher_that_has_none(tmp_path, secure, levels):
+    async with upgraded(tmp_path, secure, levels, a=[], b=["ann"]) as groups:
+        await copy_users(groups.admin, A, print)
+        assert await users(groups, A) == {"ann"}
+        await shared(groups)
+
+
+async def test_users_that_nobody_follows_do_not_reach_a_new_broker_group(tmp_path, secure, levels):
+    async with upgraded(tmp_path, secure, levels, a=["eve"], b=["ann"], c=["ann"]) as groups:
+        await groups.stop(A)
+        await asyncio.sleep(5)
+        await groups.admin.forget(A)
+        await groups.owner()
+        await asyncio.sleep(15)
+        await groups.start("broker-d", **secure)
+        await shared(groups, "broker-d")
+        assert await users(groups, "broker-d") == {"ann"}
+        await shared(groups)
+
+
+async def test_an_owner_without_access_control_grants_nothing_elsewhere(tmp_path, secure):
+    async with cluster(tmp_path, A, B, **secure) as groups:
+        await groups.stop(A)
+        await groups.start(A)
+        await asyncio.sleep(10)
+        with pytest.raises(DLedgerError, match="has no access control"):
+            await delete_at(groups, B, "ann")  # the owner cannot tell who has sent that
+        body = encode_access(UserInfo(name="ann", type="Super"))
+        await groups.admin._session.call_leader(A, Code.AUTH_UPDATE_USER, {"username": "ann"}, body)
+        await asyncio.sleep(10)
+        assert not read_users(await rows(groups, B))["ann"].is_super
+        assert "differ" in await obstacle(groups, B)
+
+
+async def test_teams_stay_shared_after_access_control_is_turned_off(tmp_path, secure):
+    async with cluster(tmp_path, A, B, C, **secure) as groups:
+        await groups.stop(A, B, C)
+        await groups.start(A, B, C)
+        await asyncio.sleep(10)
+        await groups.admin.teams().set("shop")
+        await groups.admin.users().delete("ann")
+        await shared(groups)
+        assert [*own_rows(await rows(groups, C))] == [b"tshop"]
+
+
+async def test_the_owner_refuses_rows_that_would_stop_the_replicas(tmp_path, secure):
+    async with cluster(tmp_path, A, B, **secure) as groups:
+        catalog = await groups.catalog(B)
+        for values in (
+            {"access/tshop": b"\xc1"},
+            {"access/rann": b"\x01"},
+            {"access/ubob": b"\x01"},
+            {"access/ubob": own_rows(await rows(groups, B))[b"uann"]},
+            {"access/ubob": b"\x91\x90"},  # no secret
+            {"access/": b"\x01"},
+            {"access-publication": b"\x01"},
+            {"access-change": b"\x01"},
+        ):
+            with pytest.raises(DLedgerError, match="is invalid"):
+                await catalog.change(Change({"access-change": b"\x80", **values}))
+        await groups.admin.users().delete("ann")
