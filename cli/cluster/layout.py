@@ -17,7 +17,7 @@ from cli.errors import UsageError
 from dledger.net.addresses import join_address
 
 HOST = "127.0.0.1"
-GROUPS_MAX = 26
+GROUPS_MAX = 26 + 26 * 26  # the names of one or two letters
 NAMESERVERS_MAX = 9
 REPLICA_COUNTS = (1, 3, 5)
 DEFAULT_PORT_BASE = 9876
@@ -181,8 +181,9 @@ def nameserver_layouts(hosts: Sequence[str], ports: Sequence[int]) -> tuple[Name
 
 
 def group_name(number: int) -> str:
-    """Return the name of a broker group: 0 is broker-a, 1 is broker-b, and so on."""
-    return f"broker-{string.ascii_lowercase[number]}"
+    """Return the name of a broker group: 0 is broker-a, 25 is broker-z, 26 is broker-aa."""
+    first, last = divmod(number, 26)
+    return "broker-" + ("", *string.ascii_lowercase)[first] + string.ascii_lowercase[last]
 
 
 def group_layout(number: int, hosts: Sequence[str], ports: Sequence[ReplicaPorts]) -> GroupLayout:

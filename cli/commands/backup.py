@@ -647,8 +647,9 @@ def _plan_local(
     names = [group_name(number) for number in range(GROUPS_MAX)]
     cluster = {name for each in manifests.values() if each.cut for name in each.cut.groups}
     count = len(groups)
-    if groups[-1] in names and sorted(each for each in cluster if each <= groups[-1]) == groups:
-        count = names.index(groups[-1]) + 1  # retired broker groups have left gaps in the names
+    end = max((number + 1 for number, name in enumerate(names) if name in manifests), default=0)
+    if sorted(cluster.intersection(names[:end])) == groups:
+        count = end  # retired broker groups have left gaps in the names
     spec = ClusterSpec(groups=count, replicas=replicas)
     layout = plan(spec if port_base is None else replace(spec, port_base=port_base))
     for name in [name for name in names[:count] if name not in groups][: count - len(groups)]:

@@ -9,7 +9,15 @@ from pathlib import Path
 import pytest
 
 from broker.config import load_broker_config
-from cli.cluster.layout import ClusterSpec, plan, with_group, with_replica, without_replica
+from cli.cluster.layout import (
+    GROUPS_MAX,
+    ClusterSpec,
+    group_name,
+    plan,
+    with_group,
+    with_replica,
+    without_replica,
+)
 from cli.cluster.local_files import (
     add_grpc_ports,
     follow_move,
@@ -42,7 +50,7 @@ def test_ports_are_assigned_consecutively() -> None:
     ("values", "text"),
     [
         ({"groups": 0}, "--broker-groups"),
-        ({"groups": 27}, "--broker-groups"),
+        ({"groups": GROUPS_MAX + 1}, "--broker-groups"),
         ({"replicas": 2}, "--replicas"),
         ({"nameservers": 0}, "--nameservers"),
         ({"port_base": 0}, "--port-base"),
@@ -193,3 +201,9 @@ def test_an_older_plan_gets_ports_for_grpc_and_keeps_the_others(tmp_path: Path) 
         config = load_broker_config(tmp_path / replica.id / "broker.toml")
         assert config.grpc_port == replica.grpc_port
     assert add_grpc_ports(tmp_path, new, lambda port: False) is new
+
+
+def test_the_names_of_broker_groups_continue_with_two_letters() -> None:
+    names = [group_name(number) for number in range(GROUPS_MAX)]
+    assert names[25:28] == ["broker-z", "broker-aa", "broker-ab"] and names[-1] == "broker-zz"
+    assert len({*names}) == GROUPS_MAX
