@@ -27,6 +27,8 @@ from broker.append.write_gate import WriteGate
 from broker.capacity.usage import Usage
 from broker.catalog.access import AccessRows
 from broker.catalog.handlers import CatalogHandlers
+from broker.catalog.own_facts import OwnFacts
+from broker.catalog.reporter import Reporter
 from broker.catalog.service import Catalog
 from broker.clients.assignment import AssignmentHandlers
 from broker.clients.connection_lists import ConnectionLists
@@ -155,6 +157,7 @@ class Services:
     client: RemotingClient
     creator: AutoCreator
     catalog: Catalog
+    reporter: Reporter
     live: LiveSettings
     topics: TopicChanges
     other_groups: OtherGroups
@@ -353,6 +356,10 @@ def make_services(
         context, creator, in_flight, store_host=store_host, on_dead_lettered=on_dead_lettered
     )
     other_groups = OtherGroups(context, client)
+    # With its own `OtherGroups`, because the polling counts every broker group that has responded.
+    catalog = Catalog(context, OtherGroups(context, client))
+    own_facts = OwnFacts(context, catalog.peers)
+    reporter = Reporter(context, catalog, own_facts)
     imports = ImportHandlers(context, creator, timers, other_groups, store_host=store_host)
     exporter = Exporter(context, other_groups, resets.pending)
     peer_groups: PeerGroups = PeerGroups(
@@ -434,8 +441,6 @@ def make_services(
     deliveries = DeliveryServices(reader, lock_clock, exchanges, output_forwarder)
     registrar = Registrar(context, creator, client, config.nameservers, shared_address)
     raft.on_members_changed = registrar.members_changed
-    # With its own `OtherGroups`, because the polling counts every broker group that has responded.
-    catalog = Catalog(context, OtherGroups(context, client))
     access = AccessRows(context, catalog)
     findings = FindingsHandlers(
         context,
@@ -483,6 +488,8 @@ def make_services(
         subscribers,
         access,  # before `catalog`: with another key, it must stop following before a fetch
         catalog,
+        own_facts,
+        reporter,
     )
     handlers = (
         sends,
@@ -568,6 +575,7 @@ def make_services(
         client=client,
         creator=creator,
         catalog=catalog,
+        reporter=reporter,
         live=live,
         topics=topics,
         other_groups=other_groups,

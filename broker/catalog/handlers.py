@@ -5,6 +5,7 @@ from __future__ import annotations
 from broker.access.permissions import GET, SERVERS, UPDATE, on_cluster
 from broker.catalog import rules
 from broker.catalog.access import AccessRows
+from broker.catalog.reporter import check_report
 from broker.catalog.service import Catalog
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
@@ -65,6 +66,7 @@ class CatalogHandlers:
         request, outcome = await self._receive(command, ChangeRequest), Outcome.NOT_OWNER
         if any(key.startswith(rules.MEMBER) for key in request.change.values):
             raise InvalidParameterError("only the owner of the catalog changes the members' rows")
+        check_report(request.status.name, request.change)
         if request.status.catalog_id == self._peers.status().catalog_id:
             self._access.check(request.change)
             outcome = await self._catalog.write(request.change)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -38,6 +38,8 @@ class AppliedEffects:
         settings: Whether replicated settings, users or teams changed.
         fence: Whether the broker group was fenced or unfenced.
         catalog: Whether the copy of the catalog may have changed, or may exist from now on.
+        facts: Names of the topics whose consumer groups, filters, bindings or rows in the catalog
+            have changed.
         is_renumbered: Whether offsets have a new base.
         filters: Whether the filter of a consumer group was stored.
         entry_index: The log index of the latest entry.
@@ -69,6 +71,7 @@ class AppliedEffects:
     settings: bool = False
     fence: bool = False
     catalog: bool = False
+    facts: Collection[str] = ()
     is_renumbered: bool = False
     filters: bool = False
     clock_ms: int | None = None

@@ -58,6 +58,7 @@ def apply(batch: WriteBatch, command: ChangeBindings) -> None:
     known = rules_of(batch.rows, topic.topic_id, command.queue) or []
     rules = changed(known, command.add, command.remove)
     batch.rows.put(POP, _key(topic.topic_id, command.queue), _encode(rules))
+    batch.rows.changed_topics.add(topic.name)
     if command.add:
         topic_groups.enter(batch, command.topic, command.queue)
     offsets = []
@@ -122,15 +123,17 @@ def drop_topic(rows: RowChanges, topic_id: int) -> None:
         rows.delete(POP, key)
 
 
-def drop_group(rows: RowChanges, queue: str) -> None:
+def drop_group(batch: WriteBatch, queue: str) -> None:
     """Delete the bindings of a queue whose consumer group is deleted with its offsets.
 
     Cost: a scan of all bindings.
     """
-    name = queue.encode()
+    rows, name = batch.rows, queue.encode()
     for key, _ in rows.scan(POP, b"b", limit=_ROWS_MAX):
         if key[_NAME_AT:] == name:
             rows.delete(POP, key)
+            if topic := batch.topic_by_id(TOPIC_ID.unpack_from(key, 1)[0]):
+                rows.changed_topics.add(topic.name)
 
 
 def _key(topic_id: int, queue: str) -> bytes:

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from broker.replicated import catalog_table as table
-from broker.replicated import fence, users
+from broker.replicated import catalog_topics, fence, users
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.catalog_table import Local, Slot
 from dledger.catalog import NO_EPOCH, Change, Epoch, Outcome, Page, Row, Version
@@ -140,15 +140,17 @@ def _write(rows: RowChanges, copy: Slot, epoch: Epoch, change: Change) -> Outcom
     if any(table.read_row(rows, key).version != it for key, it in change.expected.items()):
         return Outcome.CONFLICT
     version = Version(epoch, copy.version.sequence + 1)
-    written = [Row(key, value, version) for key, value in change.values.items()]
+    values = change.values | catalog_topics.changed_holders(rows, change.values)
+    written = [Row(key, value, version) for key, value in values.items()]
     size_bytes = table.size_of(written)
-    added_bytes = size_bytes - table.size_of(table.read_row(rows, key) for key in change.values)
+    added_bytes = size_bytes - table.size_of(table.read_row(rows, key) for key in values)
     is_addition = added_bytes > 0 and any(row.value is not None for row in written)
     if size_bytes > table.PAGE_BYTES_MAX or (
         is_addition and copy.size_bytes + added_bytes > SIZE_BYTES_MAX
     ):
         return Outcome.TOO_LARGE
     copy.version = version
+    rows.changed_topics |= catalog_topics.topics_in(values)
     for row in written:
         table.put_row(rows, copy, row)
     while copy.tombstone_count > TOMBSTONES_MAX and (oldest := table.oldest_tombstone(rows, copy)):
@@ -172,10 +174,12 @@ def _store_page(rows: RowChanges, local: Local, step: StorePage) -> bool:
         return False
     for row in page.rows:
         table.put_row(rows, slot, row)
+    rows.changed_topics |= catalog_topics.topics_in(row.key for row in page.rows)
     table.drop_tombstones(rows, slot, page.dropped)
     slot.version, slot.since = page.version, page.since
     if page.is_last and slot is local.spare:
         local.copy, local.spare = slot, Slot(local.copy.number)
+        rows.changed_topics.add(catalog_topics.EVERY_TOPIC)
     return True
 
 
@@ -184,4 +188,5 @@ def _leave(rows: RowChanges, local: Local, step: LeaveCatalog) -> bool:
         return False
     local.catalog_id, local.promise, local.is_owner = step.catalog_id, step.epoch, False
     local.copy, local.spare = Slot(local.spare.number), Slot(local.copy.number)
+    rows.changed_topics.add(catalog_topics.EVERY_TOPIC)
     return True

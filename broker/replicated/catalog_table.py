@@ -84,6 +84,18 @@ def read_rows(rows: Rows, prefix: str = "") -> list[Row]:
     return [_decode_row(raw) for _, raw in rows.scan(CATALOG, start)]
 
 
+def key_pages(rows: Rows, prefix: str) -> Iterator[list[str]]:
+    """Yield the keys that have a prefix, in pages that are read on demand from the current copy."""
+    after = b""
+    while True:
+        start = _prefix(read_local(rows).copy, _ROWS)
+        found = rows.scan(CATALOG, start + prefix.encode(), start=start + after, limit=_SCAN_ROWS)
+        if not found:
+            return
+        after = found[-1][0][len(start) :] + b"\0"
+        yield [key[len(start) :].decode() for key, _ in found]
+
+
 def read_page(rows: Rows, since: Version, cursor: int | None) -> Page:
     """Return what a `FetchRequest` asks for, or else the first page of a new snapshot.
 

@@ -54,6 +54,7 @@ def apply(batch: WriteBatch, command: PutFilters, effects: AppliedEffects) -> No
     elif command.is_for_new_topic or batch.group(group) or batch.topic(topic):
         batch.rows.put(POP, _key(group, topic), _encode(command.filters))
         batch.rows.put(POP, _index_key(group, topic), b"")
+        batch.rows.changed_topics.add(topic)
         effects.filters = True
 
 
@@ -80,6 +81,7 @@ def drop(rows: RowChanges, group: str, topic: str) -> None:
     if rows.get(POP, key := _key(group, topic)) is not None:
         rows.delete(POP, key)
         rows.delete(POP, _index_key(group, topic))
+        rows.changed_topics.add(topic)
 
 
 def drop_topic(rows: RowChanges, topic: str) -> None:

@@ -288,6 +288,7 @@ class BrokerStateMachine:
             while len(results) < len(entries):
                 results += self._apply_some(batch, entries, len(results), effects)
             effects.lite_runs = lite_commands.changed_runs(batch)
+            effects.facts = batch.rows.changed_topics
             _record_usage_changes(batch, effects)
             # Same transaction as the effects: after a crash, replay resumes at the right entry.
             batch.set_applied(entries[-1].index, entries[-1].term)
@@ -306,6 +307,7 @@ class BrokerStateMachine:
             or effects.settings
             or effects.fence
             or effects.catalog
+            or effects.facts
             or effects.is_renumbered
             or effects.filters
             or effects.ids_added
@@ -580,7 +582,7 @@ def _delete_group(
         offset_resets.drop_group(batch.rows, name)
         pop_table.drop_group(batch.rows, name)
         request_modes.drop_group(batch.rows, name)
-        bindings.drop_group(batch.rows, name)
+        bindings.drop_group(batch, name)
     if delete_offsets or batch.level >= Level.DATA_IN_LOG:
         topic_generations.drop_group(batch.rows, name)
     topic_groups.drop_group(batch.rows, name)

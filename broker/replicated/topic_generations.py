@@ -92,7 +92,9 @@ def end_generation(batch: WriteBatch, topic: TopicConfig, wall_ms: int, *, is_pi
     rows.put(TOPIC_GENERATIONS, name, _encode(generation))
     stored = rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX + 1)
     if len(stored) > GENERATIONS_MAX:
-        rows.delete(TOPIC_GENERATIONS, min(stored, key=lambda row: _decode(row[1]).topic_id)[0])
+        oldest, _ = min(stored, key=lambda row: _decode(row[1]).topic_id)
+        rows.delete(TOPIC_GENERATIONS, oldest)
+        rows.changed_topics.add(oldest.decode())
 
 
 def forget_declaration(rows: RowChanges, name: str) -> None:
@@ -105,6 +107,7 @@ def forget_declaration(rows: RowChanges, name: str) -> None:
         settings = settings_of(TopicConfig(name=name, attributes=kept))
         row = _encode(msgspec.structs.replace(generation, settings=settings))
         rows.put(TOPIC_GENERATIONS, name.encode(), row)
+        rows.changed_topics.add(name)
 
 
 def settings_of(topic: TopicConfig) -> TopicConfig | None:
@@ -150,6 +153,12 @@ def _remove_group(rows: RowChanges, key: bytes, generation: TopicGeneration, gro
     if group in generation.groups:
         left = [name for name in generation.groups if name != group]
         rows.put(TOPIC_GENERATIONS, key, _encode(msgspec.structs.replace(generation, groups=left)))
+        rows.changed_topics.add(key.decode())
+
+
+def deleted_topics(rows: RowReader) -> list[str]:
+    """Return the topics that have a record. Some may exist again."""
+    return [key.decode() for key, _ in rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX)]
 
 
 def former_groups(rows: RowReader) -> dict[str, list[str]]:

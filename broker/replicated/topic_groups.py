@@ -235,6 +235,7 @@ def _add(rows: RowChanges, topic: str, group: str, source: str) -> None:
 
 def _put(rows: RowChanges, topic: str, group: str, sources: Sources) -> None:
     key, index_key = name_prefix(b"w", topic) + group.encode(), _index_key(topic, group)
+    rows.changed_topics.add(topic)
     if sources:
         rows.put(POP, key, _encode(sources))
         rows.put(POP, index_key, bytes(rows.get(POP, index_key) or b""))

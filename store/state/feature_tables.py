@@ -184,12 +184,14 @@ class RowChanges:
         put: Inserts or replaces a row, given its database, key and value.
         delete: Deletes a row if it exists, given its database and key.
         pending: The batch's changes.
+        changed_topics: Where features record the topics whose rows they have changed.
     """
 
     def __init__(self, rows: RowReader) -> None:
         self.get, self.scan, self.pending = rows.get, rows.scan, rows.pending
         self.put: Callable[[str, bytes, bytes], None] = rows.change
         self.delete: Callable[[str, bytes], None] = rows.change
+        self.changed_topics: set[str] = set()
 
     def changed_keys(self, database: str, prefix: bytes) -> list[bytes]:
         """Return the sorted keys with this prefix that have pending changes or deletions."""

@@ -1,0 +1,148 @@
+"""The reports by which a member's facts about topics enter the catalog. Leader only.
+
+A report expects the rows of the member's copy, so a delayed one cannot replace a later one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import batched
+from typing import Final
+
+import msgspec
+
+from broker.catalog.own_facts import OwnFacts
+from broker.catalog.service import Catalog
+from broker.context import BrokerContext
+from broker.replicated import catalog_topics as table
+from broker.replicated.applied_effects import AppliedEffects
+from broker.replicated.catalog_table import read_row
+from broker.scheduling.time_slices import paced
+from broker.service import Service
+from broker.task_health import FATAL_ERRORS
+from dledger.catalog import Change, MemberState, Outcome
+from dledger.errors import ChangeRefusedError, DLedgerError, InvalidParameterError
+from dledger.topic_facts import Facts
+
+TASK: Final = "report-topics"
+GAP_S: Final = 0.1  # the changes of this time share a report
+RETRY_S: Final = 5.0
+ROWS_PER_CHANGE: Final = 100
+
+
+def check_report(member: str, change: Change) -> None:
+    """Raise `InvalidParameterError` unless a member may write these rows, and all can read them."""
+    for key, value in change.values.items():
+        is_facts = key.startswith(table.FACTS)
+        if key.startswith(table.HOLDERS) or (is_facts and table.split_key(key)[1] != member):
+            raise InvalidParameterError(f"{member} cannot change the row {key[:80]!r}")
+        try:
+            if is_facts and value is not None:
+                table.decode_facts(value)
+        except (msgspec.DecodeError, ValueError) as error:
+            raise InvalidParameterError(f"the row {key[:80]!r} is invalid: {error}") from None
+
+
+class Reporter(Service):
+    """The writer of this member's rows. As the owner, it also removes those of forgotten members.
+
+    Attributes:
+        has_failed: Whether the latest report has left facts unreported.
+    """
+
+    def __init__(self, context: BrokerContext, catalog: Catalog, own: OwnFacts) -> None:
+        self._context = context
+        self._catalog = catalog
+        self._own = own
+        self.has_failed = False
+        self._lock = asyncio.Lock()
+        self._wanted = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        own.observers.append(lambda _: self._wanted.set())
+
+    async def report(self) -> None:
+        """Report all facts now, and sync. A sole or forgotten member reports nothing.
+
+        Raises:
+            DLedgerError: As for `Catalog.change`.
+        """
+        async with self._lock:
+            self.has_failed = False
+            while self._may_report() and (found := await self._own.unreported()):
+                self.has_failed = True
+                self._own.in_flight |= found.keys()
+                is_written = await self._write(self._context.config.broker_name, found)
+                self._own.in_flight -= found.keys()
+                self.has_failed = False
+                if is_written:
+                    return
+
+    def on_serving(self, term: int) -> None:
+        """Start the leader's task."""
+        self._task = self._context.tasks.spawn(self._run(), TASK)
+
+    def on_stopped_serving(self) -> None:
+        """Stop the leader's task."""
+        if self._task is not None:
+            self._task.cancel()
+
+    def on_applied(self, effects: AppliedEffects) -> None:
+        """Look again if the members or their states may have changed."""
+        if effects.catalog or effects.fence:
+            self._wanted.set()
+
+    async def _run(self) -> None:
+        while True:
+            self._wanted.clear()
+            try:
+                await self.report()
+                await self._remove_forgotten()
+            except FATAL_ERRORS:
+                raise
+            except DLedgerError:  # `CatalogFindings` reports a silent owner
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._wanted.wait(), RETRY_S)
+            else:
+                await self._wanted.wait()
+            await asyncio.sleep(GAP_S)
+
+    def _may_report(self) -> bool:
+        context, peers = self._context, self._catalog.peers
+        last = table.reported_by(context.store.rows, table.COMPLETE, context.config.broker_name)
+        is_registered = any(context.counters.nameservers.values())
+        if last and last.generation > peers.generation() and not is_registered:
+            raise ChangeRefusedError("a later generation of this broker group has reported")
+        return len(peers.members()) > 1 and peers.status().state is not MemberState.FORGOTTEN
+
+    async def _remove_forgotten(self) -> None:
+        peers, rows = self._catalog.peers, self._context.store.rows
+        for name, state in peers.members().items() if peers.status().is_owner else ():
+            if state is MemberState.FORGOTTEN and table.reported_by(rows, table.COMPLETE, name):
+                topics = sorted(await self._own.all_topics(), reverse=True)
+                stated = [it async for it in paced(topics) if table.reported_by(rows, it, name)]
+                await self._write(name, dict.fromkeys(stated, Facts()))
+
+    async def _write(
+        self, member: str, facts: Mapping[str, Facts], count_max: int = ROWS_PER_CHANGE
+    ) -> bool:
+        """Write rows in their order. Return False if the copy was outdated."""
+        rows, health = self._context.store.rows, self._context.tasks.health
+        for topics in batched(facts, count_max, strict=False):
+            values = {table.key_of(topic, member): _encode(facts[topic]) for topic in topics}
+            expected = {key: read_row(rows, key).version for key in values}
+            outcome = await self._catalog.change(Change(values, expected))
+            if outcome is Outcome.CONFLICT:
+                return False
+            if outcome is Outcome.WRITTEN:
+                health.record_success(TASK)
+            elif len(topics) == 1:
+                health.record_failure(TASK, f"the catalog has no room for topic {topics[0]}")
+            elif not await self._write(member, {it: facts[it] for it in topics}, len(topics) // 2):
+                return False
+        return True
+
+
+def _encode(facts: Facts) -> bytes | None:
+    return None if facts.is_like(Facts()) else msgspec.msgpack.encode(facts)

@@ -1,0 +1,94 @@
+"""The catalog's rows about topics. No I/O.
+
+    "topic/", topic, "/", member -> msgpack `Facts`, which only that member changes
+    "holders/", topic            -> msgpack `Holdings`, which the owner derives from those rows
+
+A member reports the row of the topic `COMPLETE` after all others. A catalog with a single member
+has none of these rows. Retry topics and reserved topics are local, and have none either.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from msgspec.msgpack import Decoder, encode
+
+from broker.replicated.catalog_table import Rows, key_pages, read_row, read_rows
+from dledger.catalog import Version
+from dledger.topic_facts import Facts
+
+FACTS: Final = "topic/"
+HOLDERS: Final = "holders/"
+COMPLETE: Final = ""
+EVERY_TOPIC: Final = "/"  # among the changed topics, after the whole copy was replaced
+
+# By holder: its generation and the topic's ID there. A restore or a new creation changes them.
+type Holdings = dict[str, tuple[int, int]]
+
+decode_facts = Decoder(Facts).decode
+_decode_holdings = Decoder(dict[str, tuple[int, int]]).decode
+
+
+class Holders(NamedTuple):
+    """The members that have reported a topic, and the version of the last change of `holdings`."""
+
+    holdings: Holdings
+    version: Version
+
+
+def holders_of(rows: Rows, topic: str) -> Holders:
+    """Return a topic's holders in the copy. A retired member stays until it is forgotten."""
+    row = read_row(rows, HOLDERS + topic)
+    return Holders(_decode_holdings(row.value) if row.value else {}, row.version)
+
+
+def reported(rows: Rows, topic: str) -> dict[str, Facts]:
+    """Return each member's facts about a topic in the copy."""
+    found = read_rows(rows, key_of(topic, ""))
+    return {split_key(row.key)[1]: decode_facts(row.value) for row in found if row.value}
+
+
+def reported_by(rows: Rows, topic: str, member: str) -> Facts | None:
+    """Return one member's facts about a topic in the copy."""
+    value = read_row(rows, key_of(topic, member)).value
+    return decode_facts(value) if value else None
+
+
+def topic_pages(rows: Rows) -> Iterator[set[str]]:
+    """Yield the topics that have rows, in pages that are read on demand."""
+    return map(topics_in, key_pages(rows, FACTS))
+
+
+def key_of(topic: str, member: str) -> str:
+    """Return the key of a member's facts about a topic."""
+    return f"{FACTS}{topic}/{member}"
+
+
+def split_key(key: str) -> tuple[str, str]:
+    """Return the topic and the member of a row of facts."""
+    topic, _, member = key.removeprefix(FACTS).partition("/")
+    return topic, member
+
+
+def topics_in(keys: Iterable[str]) -> set[str]:
+    """Return the topics whose facts are among some rows."""
+    return {split_key(key)[0] for key in keys if key.startswith(FACTS)}
+
+
+def changed_holders(rows: Rows, values: Mapping[str, bytes | None]) -> dict[str, bytes | None]:
+    """Return the rows of holders that change with some rows of facts."""
+    before = {topic: holders_of(rows, topic).holdings for topic in sorted(topics_in(values))}
+    after = {topic: dict(holdings) for topic, holdings in before.items()}
+    for key, value in values.items():
+        if key.startswith(FACTS):
+            (topic, member), facts = split_key(key), decode_facts(value) if value else Facts()
+            if facts.topic_id:
+                after[topic][member] = facts.generation, facts.topic_id
+            else:
+                after[topic].pop(member, None)
+    return {
+        HOLDERS + topic: encode(holdings) if holdings else None
+        for topic, holdings in after.items()
+        if holdings != before[topic]
+    }

@@ -1,0 +1,55 @@
+"""What a broker group states about a topic, in the catalog and to other broker groups."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from dledger.catalog import Count
+from dledger.message.binding_rules import BindingRule
+from dledger.model import TopicConfig
+
+# The intents to create a topic. Any other is the name of a queue whose bindings are changing.
+CREATION: Final = "/topic"
+PARENT_CREATION: Final = "/parent"
+
+_Name = Annotated[str, Meta(min_length=1, max_length=255)]
+
+
+class Settings(TopicConfig, frozen=True, kw_only=True, omit_defaults=True):
+    """A topic's configuration in a short encoding."""
+
+
+class Facts(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What one member states about a topic, which it need not have.
+
+    Attributes:
+        position: Orders the statements of one member.
+        generation: The time of the member's latest restore or forced switch, or 0.
+        topic_id: The topic's ID there, or 0 if the member does not have it.
+        settings: Those that it has, or had at its deletion. None stands for the defaults.
+        groups: The consumer groups that have used it there, or that it had at its deletion.
+        filters: The filter of each consumer group.
+        bindings: For an exchange, the rules of each queue. None if an older version has them.
+        was_deleted, deleted_ms: Whether it was ever deleted there, and when, if it is missing.
+        intents: What the member is about to change.
+        is_complete: In a row of its own: the member has stated all its facts.
+    """
+
+    position: tuple[Count, Count] = (0, 0)
+    generation: Count = 0
+    topic_id: Count = 0
+    settings: Settings | None = None
+    groups: list[_Name] = []
+    filters: dict[_Name, list[tuple[str, str]]] = {}
+    bindings: dict[_Name, list[BindingRule] | None] = {}
+    was_deleted: bool = False
+    deleted_ms: Count = 0
+    intents: list[str] = []
+    is_complete: bool = False
+
+    def is_like(self, other: Facts) -> bool:
+        """Return whether two statements differ only in their position."""
+        return self == replace(other, position=self.position)
