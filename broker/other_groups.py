@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -83,7 +84,13 @@ class OtherGroups:
             raise RequestError(f"the address belongs to broker group {own} now")
 
     async def call(
-        self, name: str, code: RequestCode, request: object, *, timeout_s: float = LEADER_TIMEOUT_S
+        self,
+        name: str,
+        code: RequestCode,
+        request: object,
+        *,
+        timeout_s: float = LEADER_TIMEOUT_S,
+        ext: Mapping[str, str] | None = None,
     ) -> bytes:
         """Send a request to a broker group's leader once, and return the response's body.
 
@@ -95,8 +102,9 @@ class OtherGroups:
         if name == self._context.config.broker_name:
             raise InvalidParameterError(f"the target {name} must be another broker group")
         address = self._leaders.get(name) or await self._leader(name)
+        ext = {**(ext or {}), EXT_NO_FORWARD: "1", _TARGET: name}
         try:
-            body = await self._request(name, address, code, request, timeout_s)
+            body = await self._request(name, address, code, ext, request, timeout_s)
         except DLedgerError:
             self._leaders.pop(name, None)
             raise
@@ -104,12 +112,10 @@ class OtherGroups:
         return body
 
     async def _request(
-        self, name: str, address: str, code: RequestCode, body: object, timeout_s: float
+        self, name: str, address: str, code: RequestCode, ext: Ext, body: object, timeout_s: float
     ) -> bytes:
         try:
-            response = await self._client.request(
-                address, code, {EXT_NO_FORWARD: "1", _TARGET: name}, encode_body(body), timeout_s
-            )
+            response = await self._client.request(address, code, ext, encode_body(body), timeout_s)
         except NotAdmittedError as error:
             raise RequestError(
                 f"{name} does not admit this server: {error}; give all broker groups the same "

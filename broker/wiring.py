@@ -46,7 +46,9 @@ from broker.consumers.client_registry import ClientRegistry
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission
 from broker.dedup.handlers import DedupHandlers
+from broker.dedup.homes import Homes
 from broker.dedup.peers import TopicPeers
+from broker.dedup.search import Queries
 from broker.dedup.table import IdTable
 from broker.delays.admission import Delays
 from broker.delays.comparison import TimerComparison
@@ -411,7 +413,8 @@ def make_services(
     task_queues = TaskQueues(context, peer_groups.owners.is_kept)
     creations = CreationGuard(context, peer_groups.owners, peer_groups.creations, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
-    admission = Admission(context, ids, peers)
+    homes = Homes(context, ids, peers, other_groups)
+    admission = Admission(context, ids, peers, homes, Queries(context, peers, other_groups))
     sends = SendHandlers(
         context,
         creator,
@@ -462,6 +465,7 @@ def make_services(
         context.team_usage,
         context.filters,
         peers,
+        homes,
         admission,
         ids,
         output_forwarder,
@@ -554,7 +558,7 @@ def make_services(
         BindingHandlers(context, exchanges, peer_groups),
         QueueDeletionHandlers(context, peer_groups.queue_deleted),
         DuplicateHandlers(context, ids),
-        DedupHandlers(context, ids, peers, admission, other_groups),
+        DedupHandlers(context, ids, peers, homes, admission, other_groups),
         AckAndSendHandlers(
             context,
             outputs,

@@ -196,6 +196,7 @@ class RequestCode(IntEnum):
     GET_LOCAL_SUBSCRIPTION_TIME = 30_185
     MOVE_RETRIES = 30_186
     BATCH_ACK_AND_SEND = 30_195
+    PREPARE_DEDUP_HOMES = 30_196
     TRACK_ISOLATED_DELIVERY = 30_230
     SET_TEAM = 30_245
     DELETE_TEAM = 30_246
@@ -312,6 +313,7 @@ class Refusal(StrEnum):
     TEAM_COUNT = "team-count"  # the quota of topics or groups, not a missing permission
     BOUND_QUEUE_FULL = "bound-queue-full"  # the exchange still takes messages for other queues
     RETIRED = "retired"  # the broker group stores no new messages
+    ID_UNAVAILABLE = "id-unavailable"  # a broker group that only some ids need does not respond
     PROTECTED = "protected"  # the topic may not be deleted or purged
     NO_CATALOG_OWNER = "no-catalog-owner"  # a change for the whole cluster must wait for it
 
@@ -357,8 +359,10 @@ class Refusal(StrEnum):
 # EXT_WITHHELD: in a response without messages, why the next one waits for another consumer.
 # EXT_STOCK: a pop may share its run with others. With STOCK_AHEAD, it also accepts a shorter lease.
 # EXT_ACKS: the acknowledgements that a pop carries; in ACKS_CONFIRMED, the IDs of committed ones.
+# EXT_ID_QUERY: the `IdQuery` of FIND_DEDUP_IDS, as JSON.
 # EXT_CAPABILITIES: in a pop, asks for this field. In the response, lists optional request codes.
 EXT_STOCK, STOCK_SHARED, STOCK_AHEAD = "dlStock", "shared", "ahead"
+EXT_ID_QUERY = "dlIdQuery"
 EXT_ACKS = "dlAcks"
 EXT_CAPABILITIES = "dlCapabilities"
 EXT_WITHHELD = "dlWithheld"

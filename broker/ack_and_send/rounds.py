@@ -159,8 +159,9 @@ class CompletionRounds:
         except FATAL_ERRORS:
             raise
         except DLedgerError as refusal:
+            is_of_all = isinstance(refusal, PeerUnavailableError) and not refusal.refusal
             for each in sharing:
-                if len(sharing) == 1 or isinstance(refusal, PeerUnavailableError):
+                if len(sharing) == 1 or is_of_all:
                     each.finish(refusal)
                 else:  # a single id may be the cause
                     self._start([each])

@@ -41,7 +41,8 @@ def target_for(broker_name: str, route: TopicRouteData | None) -> Target:
     Producers never leave a pinned queue, even if it accepts nothing.
 
     Another target is safe even if the broker group is merely down. It became a peer of the topic
-    when it was asked about the outputs, so no other stores their ids without its response.
+    when it was asked about the outputs, so no other stores an id that it may have without its
+    response.
 
     Raises:
         RemoteProtocolError: The topic's order configuration is malformed.

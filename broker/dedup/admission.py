@@ -13,15 +13,24 @@ answered only by a confirmed leader.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from broker.append.deduplication import RECHECK_S, still_in_flight_error
 from broker.context import BrokerContext
+from broker.dedup.homes import Homes
 from broker.dedup.limit import id_limit
-from broker.dedup.peers import IDS_PER_QUERY, TIMEOUT_S, PeerUnavailableError, TopicPeers
+from broker.dedup.peers import (
+    IDS_PER_QUERY,
+    TIMEOUT_S,
+    PeerUnavailableError,
+    TopicPeers,
+    gather_all,
+)
+from broker.dedup.search import Digests, Queries, Search
 from broker.dedup.table import IdTable, Prefetched, PrefetchNeededError
 from broker.messages.fair_share import Shortage, is_in_reserve
 from broker.service import Service
@@ -30,10 +39,9 @@ from dledger.errors import (
     DLedgerError,
     FlowControlError,
     NotLeaderError,
-    TopicNotFoundError,
 )
 from dledger.model import TopicConfig
-from dledger.remoting.bodies.dedup import FoundIds, StoredSend
+from dledger.remoting.bodies.dedup import FoundIds, IdQuery, StoredSend
 from dledger.resources import Resource
 
 CONTEST_PAUSE_S: Final = 0.005
@@ -43,22 +51,34 @@ ROUND_IDS_MAX: Final = IDS_PER_QUERY  # the requests of a round wait for each ot
 Found = dict[bytes, StoredSend]
 
 
+class Messages(Protocol):
+    """Messages for one topic, with the digests of their ids."""
+
+    topic: TopicConfig
+    digests: list[bytes]
+
+
 @dataclass(slots=True)
 class Lookup:
     """A request that waits for the decision about its ids.
 
     Attributes:
-        topics: The topics whose peers may have the ids.
-        digests: The digests of the ids.
+        sends: The messages, whose ids the peers of their topics may have.
+        digests: Their digests, and those of ids that only this broker group can have.
         proceed: Receives the ids that are not new. It must append the others before it returns, and
             report them to `Admission.begin`. It may raise `DLedgerError`.
         fail: Receives the error if nothing was appended.
     """
 
-    topics: Sequence[TopicConfig]
+    sends: Sequence[Messages]
     digests: list[bytes]
     proceed: Callable[[Found], None]
     fail: Callable[[DLedgerError], None]
+
+    @property
+    def topics(self) -> dict[int, TopicConfig]:
+        """The topics of the messages, by ID."""
+        return {send.topic.topic_id: send.topic for send in self.sends}
 
 
 @dataclass(slots=True)
@@ -79,10 +99,19 @@ class Append:
 class Admission(Service):
     """Serializer of the requests that share a deduplication id."""
 
-    def __init__(self, context: BrokerContext, table: IdTable, peers: TopicPeers) -> None:
+    def __init__(
+        self,
+        context: BrokerContext,
+        table: IdTable,
+        peers: TopicPeers,
+        homes: Homes,
+        queries: Queries,
+    ) -> None:
         self._context = context
         self._table = table
         self._peers = peers
+        self._homes = homes
+        self._queries = queries
         self._appending: dict[bytes, Append] = {}
         self._ended: list[Append] = []  # those with `resolved_at`
         # By the IDs of a request's topics: the waiting requests, and the claimed ids.
@@ -94,11 +123,13 @@ class Admission(Service):
 
         Requests for the same topics proceed in order, except those that wait for their original.
         """
-        key = tuple(sorted({topic.topic_id for topic in lookup.topics}))
+        topics = lookup.topics
+        key = tuple(sorted(topics))
         if key in self._waiting:
             self._waiting[key].append(lookup)
             return
-        if self._peers.is_alone(lookup.topics):
+        if self._peers.is_alone(topics.values()):
+            self._homes.used.update(key)
             with suppress(PrefetchNeededError):
                 self._decide(lookup, {}, None)
                 return
@@ -153,13 +184,17 @@ class Admission(Service):
             asyncio.get_running_loop().call_soon(self.look_up, lookup)
         append.waiting = []
 
-    async def report(self, digests: list[bytes]) -> FoundIds:
-        """Respond to a peer's query.
+    async def report(self, digests: list[bytes], query: IdQuery | None = None) -> FoundIds:
+        """Respond to a peer's query. Older versions send only the digests.
 
         Raises:
             NotLeaderError, FlowControlError: This replica does not know all ids of its group.
         """
-        raft = self._context.raft
+        raft, term = self._context.raft, self._context.raft.term
+        if not raft.is_serving:
+            raise NotLeaderError(raft.leader_id, term)
+        # The pointers first: a claim that is made after the check below finds them.
+        found = await self._homes.register(query, digests) if query else FoundIds({}, False)
         try:
             async with asyncio.timeout(TIMEOUT_S):  # after it, the peer no longer waits
                 prefetched = await self._table.prefetch(digests)
@@ -167,13 +202,14 @@ class Admission(Service):
             raise FlowControlError("too many duplicates are being looked up; try again") from None
         await raft.read_barrier()
         raft.apply_deferred()
-        if not raft.is_serving:
+        if not raft.is_serving or raft.term != term:
             raise NotLeaderError(raft.leader_id, raft.term)
         self._drop_resolved()
         stored = self._table.find(digests, prefetched)
         unknown = [digest for digest in digests if digest not in stored]
         claims = (self._appending.keys(), *self._claims.values())
-        return FoundIds(stored, not all(claim.isdisjoint(unknown) for claim in claims))
+        is_contested = not all(claim.isdisjoint(unknown) for claim in claims)
+        return FoundIds(stored, is_contested, found.pointers, found.uncovered)
 
     # --- leadership -------------------------------------------------------------------------
 
@@ -245,7 +281,7 @@ class Admission(Service):
         self, key: tuple[int, ...], lookups: list[Lookup], prefetched: Prefetched
     ) -> None:
         try:
-            elsewhere = await self._claim(key, lookups)
+            search = await self._claim(key, lookups)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
@@ -256,31 +292,41 @@ class Admission(Service):
             for lookup in lookups:
                 lookup.fail(_without_effect(error))
         else:
+            errors = search.errors
             for lookup in lookups:
-                self._decide(lookup, elsewhere, prefetched)
+                if errors and (missing := [it for it in lookup.digests if it in errors]):
+                    lookup.fail(errors[missing[0]])
+                else:
+                    self._decide(lookup, search.stored, prefetched)
         self._claims.pop(key, None)
 
-    async def _claim(self, key: tuple[int, ...], lookups: list[Lookup]) -> Found:
-        """Claim the ids of these requests, and return those that peers have stored."""
-        raft, topics = self._context.raft, lookups[0].topics
+    async def _claim(self, key: tuple[int, ...], lookups: list[Lookup]) -> Search:
+        """Claim the ids of these requests, and search for them in the peers."""
+        context, raft, topics = self._context, self._context.raft, [*lookups[0].topics.values()]
         await self._peers.join_all(topics)
-        digests = _digests_of(lookups)
+        if unused := [topic for topic in topics if topic.topic_id not in self._homes.used]:
+            await gather_all(map(self._homes.prepare, unused))
+        digests: Digests = defaultdict(list)
+        for lookup in lookups:
+            for send in lookup.sends:
+                digests[send.topic.topic_id] += send.digests
         for _ in range(CONTESTS_MAX):
-            names, term = self._peers.names(topics), raft.term
-            if names is None:
-                raise TopicNotFoundError("the topic was deleted meanwhile")
+            search, term = (
+                Search(context, self._peers, self._homes, self._queries, topics),
+                raft.term,
+            )
             if not raft.is_serving:
                 raise NotLeaderError(raft.leader_id, term)
-            self._claims[key] = set(digests)
-            responses = await self._peers.find(names, digests)
+            self._homes.used.update(key)
+            self._claims[key] = set(_digests_of(lookups))
+            await search.run(digests)
             if raft.term != term:
                 raise NotLeaderError(raft.leader_id, raft.term)
-            if not any(response.is_contested for response in responses):
-                return _merged(responses)
+            if not search.is_contested and not search.is_outdated:
+                return search
             del self._claims[key]
             # Each broker group pauses for a different time, so that one of them wins.
-            rank = sum(name < self._context.config.broker_name for name in names)
-            await asyncio.sleep(CONTEST_PAUSE_S * (1 + 2 * rank))
+            await asyncio.sleep(CONTEST_PAUSE_S * (1 + 2 * search.rank))
         raise FlowControlError("another broker group is storing the same ids; try again")
 
 
@@ -297,10 +343,6 @@ def _take_round(waiting: list[Lookup]) -> list[Lookup]:
     taken = waiting[:count]
     del waiting[:count]
     return taken
-
-
-def _merged(responses: Iterable[FoundIds]) -> Found:
-    return {digest: send for response in responses for digest, send in response.stored.items()}
 
 
 def _without_effect(error: DLedgerError) -> DLedgerError:

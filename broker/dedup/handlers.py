@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from broker.access.permissions import SERVERS, UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission
+from broker.dedup.homes import Homes
 from broker.dedup.limit import id_limit, import_room
 from broker.dedup.log_rows import is_live, read_live_rows
 from broker.dedup.peers import TopicPeers
@@ -22,10 +23,10 @@ from broker.replicated import dedup_table, id_ranges
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import DIGEST_BYTES, IdRow, PutIds, RemovePeer
 from broker.system_topics import SCHEDULE_TOPIC
-from dledger.codes import EXT_RETIRED
+from dledger.codes import EXT_ID_QUERY, EXT_RETIRED
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError, TopicNotFoundError
-from dledger.remoting.bodies.dedup import CopiedIds, CopyIds, JoinTopic
+from dledger.remoting.bodies.dedup import CopiedIds, CopyIds, JoinTopic, PrepareHomes, decode_query
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
@@ -50,12 +51,14 @@ class DedupHandlers:
         context: BrokerContext,
         table: IdTable,
         peers: TopicPeers,
+        homes: Homes,
         admission: Admission,
         others: OtherGroups,
     ) -> None:
         self._context = context
         self._table = table
         self._peers = peers
+        self._homes = homes
         self._admission = admission
         self._others = others
 
@@ -66,15 +69,29 @@ class DedupHandlers:
         Durability: committed on a majority before the response.
         """
         self._others.check_target(command)
-        is_peer = await self._peers.admit(decode_body(command.body, JoinTopic))
+        request = decode_body(command.body, JoinTopic)
+        is_peer = await self._peers.admit(request)
+        await self._homes.check_generation(request)
         connection.reply(command, body=encode_body(is_peer))
 
     @handles(Code.FIND_DEDUP_IDS, at=HandledBy.LEADER, requires=[SERVERS])
     async def find(self, connection: Connection, command: Command) -> None:
-        """Respond with the messages that this broker group has stored under some ids."""
+        """Respond with the messages that this broker group has stored under some ids.
+
+        Durability: the pointers of a home are synced on a majority before the response.
+        """
         self._others.check_target(command)
-        found = await self._admission.report(decode_body(command.body, Digests))
+        text = command.ext.get(EXT_ID_QUERY)
+        query = None if text is None else decode_query(text)
+        found = await self._admission.report(decode_body(command.body, Digests), query)
         connection.reply(command, body=encode_body(found))
+
+    @handles(Code.PREPARE_DEDUP_HOMES, at=HandledBy.LEADER, requires=[SERVERS])
+    async def prepare_homes(self, connection: Connection, command: Command) -> None:
+        """Take a step toward the homes of a topic's ids, and respond with the own clock."""
+        self._others.check_target(command)
+        clock = await self._homes.take_step(decode_body(command.body, PrepareHomes))
+        connection.reply(command, body=encode_body(clock))
 
     @handles(Code.REMOVE_DEDUP_PEER, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def remove_peer(self, connection: Connection, command: Command) -> None:
@@ -106,7 +123,7 @@ class DedupHandlers:
         for row in found:
             topic = store.topic_by_id(row.topic_id)
             left_ms = row.expires_ms - context.group_clock.now_ms()
-            if topic is None or left_ms <= 0:
+            if topic is None or left_ms <= 0 or row.is_pointer:
                 continue
             origin = row.broker_name or context.config.broker_name
             copy = replace(row, expires_ms=left_ms, broker_name=origin)

@@ -10,13 +10,14 @@ from broker.context import BrokerContext
 from broker.messages.fair_share import Shortage
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.feature_levels import Level
-from dledger.errors import FlowControlError
+from dledger.errors import DiskFullError, FlowControlError
 
 STATE_IDS_MAX: Final = 20_000_000  # the default while ids take memory and enlarge snapshots
 # Ids do not wait for the share of kept messages, because draining those may need ids. The two
 # shares together must therefore leave room for all other messages.
 DISK_SHARE_MAX: Final = 0.2
 IMPORT_SHARE_MAX: Final = 0.75  # of the limit; copied ids leave the rest to sends
+POINTER_SHARE_MAX: Final = 0.5  # of the limit; from there on, ids get no pointers
 RESERVE_UNITS: Final = 3  # of `disk_free_min_bytes`: for moves and merges on a small disk
 TYPICAL_BYTES_PER_ID: Final = 100  # in the log
 INDEX_BYTES_PER_ID: Final = 30  # including slots that have expired
@@ -51,6 +52,16 @@ def id_limit(context: BrokerContext) -> IdLimit:
     usable_bytes = max(context.gate.usable_bytes, context.config.store.disk_free_min_bytes)
     fitting = _fitting_count(usable_bytes, size_bytes / id_count) + _state_id_count(context)
     return IdLimit(min(configured, fitting), is_for_disk=fitting < configured)
+
+
+def has_room_for_pointers(context: BrokerContext, count: int) -> bool:
+    """Return whether a home may store pointers. Raise `DLedgerError` if it should later."""
+    try:
+        context.gate.check_new_data()
+    except DiskFullError:
+        return False
+    used = dedup_table.id_count(context.store.rows)
+    return used + count <= POINTER_SHARE_MAX * id_limit(context).id_count
 
 
 def import_room(context: BrokerContext) -> int:

@@ -60,9 +60,10 @@ class EntryRows:
     """The rows of one entry. For a few lookups, searching is cheaper than building a table."""
 
     def __init__(self, rows: Sequence[LoggedRow]) -> None:
-        self._rows = rows
+        self.pointers = [each.row for each in rows if each.row.is_pointer]
+        self._rows = [each for each in rows if not each.row.is_pointer]
         self._lookup_count = 0
-        digests = [each.row.digests for each in rows]
+        digests = [each.row.digests for each in self._rows]
         self._digests = b"".join(digests)
         self._ends = list(accumulate(map(len, digests)))
 
@@ -88,6 +89,13 @@ class EntryRows:
             if at % DIGEST_BYTES == 0 and is_later:
                 found = each
         return found
+
+
+def keys_in(row: IdRow, keys: set[bytes]) -> set[bytes]:
+    """Return those of some digests that a row has."""
+    if len(keys) > SEARCHES_MAX:
+        return keys.intersection(split_digests(row.digests))
+    return {key for key in keys if key in row.digests}
 
 
 def rows_at(context: BrokerContext, index: int) -> EntryRows:

@@ -1,7 +1,7 @@
 """The other broker groups that store deduplication ids of a topic. Serving leader only.
 
-A message may go to any broker group of its topic, so an id must be looked up in all that may have
-it: the topic's *peers*. Before a broker group stores its first id of a topic, it joins them:
+A message may go to any broker group of its topic, so any of the topic's *peers* may have its id.
+Before a broker group stores its first id of a topic, or becomes a home (`homes`), it joins them:
 
 1. It records in its own log that it stores ids of the topic.
 2. It announces that to every broker group that the nameservers have ever seen. One that has done
@@ -24,8 +24,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from broker.context import BrokerContext
@@ -104,7 +104,7 @@ class TopicPeers(Service):
                 return await self._call(name, Code.FIND_DEDUP_IDS, [], FoundIds)
             return await self._call(name, Code.FIND_DEDUP_IDS, [], FoundIds)
 
-        return await _attempt(look_up(), TIMEOUT_S) is not None
+        return await attempt(look_up(), TIMEOUT_S) is not None
 
     async def join(self, topic: TopicConfig) -> None:
         """Become a peer of a topic. One that already is announces itself again once per term.
@@ -117,7 +117,7 @@ class TopicPeers(Service):
         if known is None or not known.is_complete:
             await self._join(topic, is_recorded=known is not None)
         elif self._joined_terms.get(topic.topic_id) != term:
-            names = await _attempt(self._others.names(), TIMEOUT_S)
+            names = await attempt(self._others.names(), TIMEOUT_S)
             await self._rejoin(topic, names or (), REJOIN_TIMEOUT_S)
         self._joined_terms[topic.topic_id] = term
 
@@ -129,9 +129,7 @@ class TopicPeers(Service):
             for topic in topics
             if self._joined_terms.get(topic.topic_id) != term or self.names([topic]) is None
         }
-        for result in await asyncio.gather(*map(self.join, due.values()), return_exceptions=True):
-            if isinstance(result, BaseException):
-                raise result
+        await gather_all(map(self.join, due.values()))
 
     async def admit(self, request: JoinTopic) -> bool:
         """Record a broker group that joins; return whether this one stores the topic's ids."""
@@ -144,20 +142,6 @@ class TopicPeers(Service):
             await self._add(topic, Peers((request.broker_name,)))
         return True
 
-    async def find(self, names: Iterable[str], digests: list[bytes]) -> list[FoundIds]:
-        """Look ids up in other broker groups.
-
-        Raises:
-            PeerUnavailableError: One of them did not respond.
-        """
-        names, responses = sorted(names), list[FoundIds]()
-        for start in range(0, len(digests), IDS_PER_QUERY):
-            part = digests[start : start + IDS_PER_QUERY]
-            responses += await _all(
-                [self._call(name, Code.FIND_DEDUP_IDS, part, FoundIds) for name in names]
-            )
-        return responses
-
     def on_serving(self, term: int) -> None:
         """Announce this broker group again."""
         self._joined_terms.clear()
@@ -166,8 +150,9 @@ class TopicPeers(Service):
     async def _join(self, topic: TopicConfig, *, is_recorded: bool) -> None:
         if not is_recorded:
             await self._add(topic, Peers())
-        [names] = await _all([self._others.names()])
-        responses = await _all([self._announce(name, topic) for name in names])
+        with unavailable():
+            names = await self._others.names()
+            responses = await gather_all([self._announce(name, topic) for name in names])
         peers = tuple(name for name, is_peer in zip(names, responses, strict=True) if is_peer)
         await self._add(topic, Peers(peers, is_complete=True))
 
@@ -217,7 +202,7 @@ class TopicPeers(Service):
     ) -> set[str]:
         """Announce this broker group, record the peers, and return the names that responded."""
         names = sorted(names)
-        calls = [_attempt(self._announce(name, topic), timeout_s) for name in names]
+        calls = [attempt(self._announce(name, topic), timeout_s) for name in names]
         responses = dict(zip(names, await asyncio.gather(*calls), strict=True))
         if (known := peers_of(self._context.store.rows, topic.topic_id)) is not None:
             new = tuple(name for name in names if responses[name] and name not in known.names)
@@ -226,7 +211,9 @@ class TopicPeers(Service):
         return {name for name in names if responses[name] is not None}
 
     async def _announce(self, name: str, topic: TopicConfig) -> bool:
-        request = JoinTopic(topic.name, self._context.config.broker_name)
+        request = JoinTopic(
+            topic.name, self._context.config.broker_name, self._context.numbering.base
+        )
         return await self._call(name, Code.JOIN_DEDUP_PEERS, request, bool)
 
     async def _call[T](self, name: str, code: Code, request: object, result: type[T]) -> T:
@@ -237,7 +224,7 @@ class TopicPeers(Service):
         await self._context.raft.submit(encode_entry(AddPeers(topic.topic_id, peers)))
 
 
-async def _attempt[T](call: Awaitable[T], timeout_s: float) -> T | None:
+async def attempt[T](call: Awaitable[T], timeout_s: float) -> T | None:
     """Await a request to other servers, and return None if it fails or takes too long."""
     try:
         async with asyncio.timeout(timeout_s):
@@ -248,13 +235,22 @@ async def _attempt[T](call: Awaitable[T], timeout_s: float) -> T | None:
         return None
 
 
-async def _all[T](calls: Iterable[Awaitable[T]]) -> list[T]:
-    """Await requests to other servers concurrently, and raise if any of them fails."""
+async def gather_all[T](calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Await calls concurrently. Once all have ended, raise the first error."""
     results: list[T] = []
     for result in await asyncio.gather(*calls, return_exceptions=True):
-        if isinstance(result, DLedgerError) and not isinstance(result, FATAL_ERRORS):
-            raise PeerUnavailableError(result) from result
         if isinstance(result, BaseException):
             raise result
         results.append(result)
     return results
+
+
+@contextmanager
+def unavailable() -> Iterator[None]:
+    """Turn the error of a request to other servers into `PeerUnavailableError`."""
+    try:
+        yield
+    except FATAL_ERRORS:
+        raise
+    except DLedgerError as error:
+        raise PeerUnavailableError(error) from error

@@ -14,11 +14,11 @@ from typing import Final
 
 from broker.context import BrokerContext
 from broker.dedup.index import StateRowIndex
-from broker.dedup.log_rows import EntryRows, LoggedRow, is_live, rows_at
+from broker.dedup.log_rows import EntryRows, LoggedRow, is_live, keys_in, rows_at
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
-from broker.replicated.dedup_table import DIGEST_BYTES, ExpireIds, IdRow
+from broker.replicated.dedup_table import DIGEST_BYTES, ExpireIds, IdRow, pointer_key
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError, FlowControlError
@@ -212,10 +212,7 @@ class IdTable(Service):
             found = {digest: ahead.found[digest] for digest in digests if digest in ahead.found}
             digests = [digest for digest in digests if digest not in found]
         for some in _steps(digests):
-            try:
-                candidates = self._context.store.ids.candidates(some)
-            except DamagedIdFileError as error:
-                raise FlowControlError(_LOADING) from error
+            candidates = self._candidates(some)
             if prefetched is None and candidates:
                 entries = {index for indexes in candidates.values() for index in indexes}
                 self._spend(_IDS_PER_ENTRY * len(entries))
@@ -224,6 +221,41 @@ class IdTable(Service):
                 self._spend(len(step))
             found |= step
         return found
+
+    async def pointers(self, digests: Sequence[bytes]) -> dict[bytes, dict[str, int]]:
+        """Return the broker groups to which ids point, with the expiries. Raises like `find`.
+
+        The result is complete at the instant of the return.
+        """
+        keys, read = [*map(pointer_key, digests)], set[int]()
+        found: dict[bytes, dict[str, int]] = defaultdict(dict)
+        while True:
+            by_index, first = defaultdict(set), id_ranges.first_index(self._rows)
+            for key, indexes in self._candidates(keys).items():
+                for index in indexes:
+                    if first is not None and index >= first and index not in read:
+                        by_index[index].add(key)
+            for number, (index, own) in enumerate(by_index.items(), 1):
+                # Compaction may have moved the entry's rows, which the next pass finds.
+                is_kept = index >= self._context.log.first_index
+                for row in self._rows_at(index).pointers if is_kept else ():
+                    if is_live(self._context, row):
+                        for key in keys_in(row, own):
+                            names = found[pointer_key(key)]
+                            names[row.broker_name] = max(
+                                row.expires_ms, names.get(row.broker_name, 0)
+                            )
+                if number % ENTRIES_PER_ITERATION == 0:
+                    await asyncio.sleep(0)
+            if len(by_index) < ENTRIES_PER_ITERATION:
+                return dict(found)
+            read.update(by_index)
+
+    def _candidates(self, digests: Sequence[bytes]) -> _Candidates:
+        with suppress(DamagedIdFileError):
+            if self.is_loaded:
+                return self._context.store.ids.candidates(digests)
+        raise FlowControlError(_LOADING)
 
     def _has_state_rows(self) -> bool:
         return dedup_table.counts(self._rows)[1] > 0

@@ -442,7 +442,7 @@ class BrokerMetrics(Collector):
         )
         yield _gauge(
             "dledger_dedup_ids",
-            "Deduplication ids that are remembered.",
+            "Deduplication ids that are remembered, and pointers to those of other broker groups.",
             dedup_table.id_count(context.store.rows),
         )
         yield _gauge(

@@ -79,6 +79,7 @@ COMMAND_LEVELS: Final[dict[int, Level]] = {
     CommandType.DISCARD_JOBS: Level.GROUP_FILTERS,
     CommandType.SWEEP_RETRIES: Level.GROUP_FILTERS,
     CommandType.UPDATE_CATALOG: Level.GROUP_FILTERS,
+    CommandType.PUT_DEDUP_COVERS: Level.GROUP_FILTERS,
 }
 ATTACHED_LEVELS: Final[dict[int, Level]] = {
     AttachedKind.OPEN_HALF: Level.BASE,

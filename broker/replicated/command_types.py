@@ -61,6 +61,7 @@ class CommandType(IntEnum):
     ADD_DEDUP_PEERS = 0x72
     REMOVE_DEDUP_PEER = 0x73
     MOVE_DEDUP_IDS = 0x74
+    PUT_DEDUP_COVERS = 0x75
     POP_LITE = 0x80
     CHANGE_LITE_SUBSCRIPTIONS = 0x81
     SWEEP_LITE = 0x82
@@ -70,4 +71,6 @@ class CommandType(IntEnum):
 
 
 # Entries that are synced before they count toward a majority, even with `store.flush = "async"`.
-ALWAYS_SYNCED: Final = frozenset({CommandType.UPDATE_CATALOG})
+ALWAYS_SYNCED: Final = frozenset(
+    {CommandType.UPDATE_CATALOG, CommandType.PUT_DEDUP_IDS, CommandType.PUT_DEDUP_COVERS}
+)

@@ -7,7 +7,7 @@ From `Level.DATA_IN_LOG` on, rows stay in the log, and the state only counts the
 At `Level.TOPIC_POLICIES`, they are copied into the state, where they remain until they expire. Each
 replica indexes those *state rows* in memory (`broker.dedup.index`).
 
-Rows in `dedup_ids`, beside those of `id_ranges` and `fence`:
+Rows in `dedup_ids`, beside those of `id_ranges`, `id_covers` and `fence`:
 
     "c"                            -> the newest state row's number u64, the number of their ids u64
     "e", expiry u64, row number    -> empty: index by expiry, on the group clock
@@ -26,7 +26,7 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated import id_ranges
+from broker.replicated import id_covers, id_ranges
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.attached_commands import AttachedCommand, DecodedAttachedCommand
 from broker.replicated.feature_levels import Level
@@ -82,6 +82,11 @@ class IdRow(msgspec.Struct, frozen=True, array_like=True):
         return len(self.digests) // DIGEST_BYTES
 
     @property
+    def is_pointer(self) -> bool:
+        """Whether the row only says that `broker_name` may have stored the ids."""
+        return not self.sizes
+
+    @property
     def size_bytes(self) -> int:
         """The encoded size."""
         return len(_encode(self))
@@ -111,7 +116,7 @@ class Peers(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PutIds(msgspec.Struct, frozen=True, array_like=True):
-    """Command that stores rows copied from another broker group. Result: None."""
+    """Command that stores pointers, or rows copied from another broker group. Result: None."""
 
     now_ms: U62
     rows: list[IdRow]
@@ -217,6 +222,11 @@ def peers_of(rows: RowReader | RowChanges, topic_id: int) -> Peers | None:
     return None if raw is None else _decode_peers(raw)
 
 
+def pointer_key(digest: bytes) -> bytes:
+    """Return the key of an id's pointers in the index, or the digest for such a key."""
+    return digest[::-1]
+
+
 def pack_number(number: int) -> bytes:
     """Return a row number in the form that keys and the index use."""
     return number.to_bytes(NUMBER_BYTES)
@@ -228,6 +238,12 @@ def pack_number(number: int) -> bytes:
 def attached_ids(row: IdRow) -> AttachedCommand:
     """Return a command that records ids in the log entry that stores their messages."""
     return AttachedCommand(ATTACHED_IDS, _encode(row))
+
+
+def pointer_row(topic_id: int, expires_ms: int, digests: list[bytes], name: str) -> IdRow:
+    """Return the pointers of ids to a broker group. They last as long as the topic `topic_id`."""
+    keys = b"".join(map(pointer_key, digests))
+    return IdRow(topic_id, 0, expires_ms, keys, sizes=(), broker_name=name)
 
 
 def apply_attached(
@@ -281,12 +297,16 @@ def apply_add_peers(batch: WriteBatch, command: AddPeers) -> None:
         names = tuple(sorted({*known.names, *command.peers.names}))
         merged = Peers(names, known.is_complete or command.peers.is_complete)
         batch.rows.put(DEDUP_IDS, _peers_key(command.topic_id), _encode(merged))
+        if merged != known:
+            id_covers.drop(batch.rows, command.topic_id)
 
 
 def apply_remove_peer(batch: WriteBatch, command: RemovePeer) -> None:
     """Remove a broker group from the peers of all topics."""
     for key, raw in batch.rows.scan(DEDUP_IDS, b"p", limit=_ALL):
         peers = _decode_peers(raw)
+        if not command.name or command.name in peers.names:
+            id_covers.drop(batch.rows, int.from_bytes(key[1:]))
         if not command.name:
             batch.rows.delete(DEDUP_IDS, key)
         elif command.name in peers.names:
@@ -297,6 +317,7 @@ def apply_remove_peer(batch: WriteBatch, command: RemovePeer) -> None:
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
     """Delete the peers of a deleted topic, and stop counting its ids in the log."""
     rows.delete(DEDUP_IDS, _peers_key(topic_id))
+    id_covers.drop(rows, topic_id)
     id_ranges.drop_topic(rows, topic_id)
 
 

@@ -30,6 +30,7 @@ from broker.replicated import (
     bindings,
     catalog_table,
     group_clock,
+    id_covers,
     offset_bases,
     offset_resets,
     pop_leases,
@@ -100,6 +101,7 @@ def end_doubt(batch: WriteBatch, effects: AppliedEffects) -> None:
 
 def _renumber(batch: WriteBatch, at_ms: int, effects: AppliedEffects) -> None:
     offset_bases.add_generation(batch, at_ms)
+    id_covers.drop(batch.rows)
     effects.resets += [queue for queue, _ in batch.queue_ends()]
     effects.is_renumbered = True
 

@@ -107,6 +107,13 @@ def first_index(rows: RowReader) -> int | None:
     return next((each.first_index for each in ranges(rows, 1)), None)
 
 
+def expiry(rows: RowReader, topic_id: int) -> int:
+    """Return a time by which all ids of a topic have expired."""
+    prefixes = [_TALLY_KEY.pack(b"t", each.number, topic_id, 0)[:-8] for each in ranges(rows)]
+    keys = [key for prefix in prefixes for key, _ in rows.scan(DEDUP_IDS, prefix, limit=_ALL)]
+    return max((int.from_bytes(key[-8:]) for key in keys), default=0)
+
+
 def bytes_before(all_ranges: Sequence[IdRange], index: int) -> int:
     """Estimate the size of the ids in the entries before `index`. It is 0 only if there is none."""
     size_bytes = 0

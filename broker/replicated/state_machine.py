@@ -25,6 +25,7 @@ from broker.replicated import (
     filter_table,
     forced_switch,
     group_clock,
+    id_covers,
     id_ranges,
     lite_commands,
     lite_table,
@@ -131,6 +132,7 @@ _ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]
     topic_groups.ChangeTopicGroups: topic_groups.apply_change,
     dedup_table.AddPeers: dedup_table.apply_add_peers,
     dedup_table.RemovePeer: dedup_table.apply_remove_peer,
+    id_covers.PutCovers: id_covers.apply,
 }
 _WITH_EFFECTS: Final[
     dict[type[msgspec.Struct], Callable[[WriteBatch, Any, AppliedEffects], object]]

@@ -189,8 +189,7 @@ class DeduplicatedSends:
         digests = [*others]
         for send in sends:
             digests += send.digests
-        topics = {send.topic.topic_id: send.topic for send in sends}
-        self._admission.look_up(Lookup(list(topics.values()), digests, proceed, fail))
+        self._admission.look_up(Lookup(sends, digests, proceed, fail))
 
     def _check_room(self, runs: Sequence[_Run], id_count: int) -> None:
         """Raise `DLedgerError` unless the log takes writes, and the table so many more ids."""

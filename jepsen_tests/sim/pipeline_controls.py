@@ -10,17 +10,22 @@ from msgspec.structs import replace
 from broker.ack_and_send import handler
 from broker.ack_and_send.rounds import Completion, CompletionRounds
 from broker.dedup.admission import Admission, Found
+from broker.dedup.homes import Homes
+from broker.dedup.peers import attempt
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.dedup_table import IdRow, attached_ids
+from broker.replicated.id_covers import Covers
 from dledger.client.consumer import pulled_inputs
 from dledger.client.consumer.leasing_consumer import LeasingConsumer
 from dledger.message import ReceivedMessage
 from dledger.outbox import envelope
 from dledger.outbox.rows import Row
-from dledger.remoting.bodies.dedup import AckAndSendResult
+from dledger.remoting.bodies.dedup import AckAndSendResult, FoundIds, IdQuery
 from jepsen_tests.sim.regression_controls import Regression, application_fault
 
 _on_serving: Any = Admission.on_serving
+_changes_for: Any = Covers.changes_for
+_register: Any = Homes.register
 _propose: Any = CompletionRounds._propose
 
 
@@ -49,11 +54,33 @@ def _first_of_round_only(
         _propose(self, each, found, has_room)
 
 
+def _changes_without_gaps(self: Covers, *arguments: Any) -> Covers:
+    return Covers(_changes_for(self, *arguments).peers)
+
+
+async def _register_later(self: Homes, query: IdQuery, digests: list[bytes]) -> FoundIds:
+    self._context.tasks.spawn(attempt(_register(self, query, digests), 5.0), "dedup-covers")
+    topics = [topic for ids in query.topics if (topic := self._context.store.topic(ids.topic))]
+    views = [(topic, view) for topic in topics if (view := self.view(topic))]
+    uncovered = {topic.name: self.uncovered(topic, view) for topic, view in views}
+    return FoundIds({}, False, await self.pointers(digests), uncovered)
+
+
 PIPELINE_FAULTS: dict[str, Regression] = {
     "ids-forgotten": application_fault(
         "a new leader knows only the deduplication ids of its own term",
         "dedup-id crashes",
         (Admission, "on_serving", _serve_with_empty_index),
+    ),
+    "earlier-ids-overlooked": application_fault(
+        "the homes of a new view overlook the ids and claims of the former view",
+        "id-homes add-broker-group",
+        (Covers, "changes_for", _changes_without_gaps),
+    ),
+    "pointer-after-response": application_fault(
+        "a home responds before it has committed the pointer",
+        "id-homes crashes",
+        (Homes, "register", _register_later),
     ),
     "input-id-changes": application_fault(
         "ack-and-send does not recognize an input that is pulled again",

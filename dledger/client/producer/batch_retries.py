@@ -55,6 +55,7 @@ class Action(Enum):
     SPLIT = "send it in halves, so that only the refused ones fail"
     UNBATCH = "send each of its messages in a request of its own"
     DEFER = "send it again later, and let other flows pass it"
+    SET_ASIDE = "send it again later, and let all others pass it"
     FAIL = "fail its messages"
 
 
@@ -155,7 +156,8 @@ class BatchRetries:
         """
         batch, kind = self._batch, classify_error(error)
         # The parts of a split batch may time out unsent, and must not report another's refusal.
-        may_concern_others = kind.step is Step.GIVE_UP and self._may_split
+        is_of_some = kind.step is Step.GIVE_UP or error.refusal is Refusal.ID_UNAVAILABLE
+        may_concern_others = is_of_some and self._may_split
         if isinstance(error, BrokerResponseError) and leader == address and not may_concern_others:
             for item in batch:
                 item.reason = str(error)
@@ -186,6 +188,11 @@ class BatchRetries:
         if error.refusal in self._deferred_refusals and not self.is_bound:
             action = Action.SPLIT if len({item.flow for item in batch}) > 1 else Action.DEFER
             return self._unless_movable(action)
+        if error.refusal is Refusal.ID_UNAVAILABLE and not self.is_bound:
+            if len(batch) > 1:
+                return Decision(Action.SPLIT)
+            if not batch[0].pinned:
+                return Decision(Action.SET_ASIDE)
         return self._retry(kind.step, address, leader)
 
     def _unless_movable(self, action: Action) -> Decision:

@@ -965,6 +965,9 @@ class AsyncProducer(AsyncLifetime):
                     topic.reassign(buffer)
             else:
                 topic.return_batch(outcome.again)
+        for item in outcome.set_aside:
+            pause_s = min(backoff_s(item.attempts), item.deadline - self._now())
+            self._running_loop.call_later(pause_s, self._send_alone, topic.name, item)
         topic.settled(buffer)
         if outcome.sent:
             self._stored_at = self._now()
@@ -974,6 +977,12 @@ class AsyncProducer(AsyncLifetime):
         self._release(outcome.done)
         if topic.has_more:
             self._dispatch(topic)
+
+    def _send_alone(self, name: str, item: Pending) -> None:
+        """Send a refused message again, without the others that its refusal would hold up."""
+        item.alone, topic = True, self._topic(name)
+        topic.return_batch([item])
+        self._dispatch(topic)
 
     def _fail_unsent(self, items: list[Pending], error: DLedgerError) -> None:
         """Fail messages that were never sent."""

@@ -261,6 +261,7 @@ class Outcome:
         done: The items that have a result or an error, in order.
         again: The items to return to the front of their buffer for a retry.
         deferred: The refused items that other flows may pass. See `deferring_producer`.
+        set_aside: The refused items that any queue may take, to be sent again after a pause.
         moves: Whether the queue of the items in `again` must be selected again.
         count_max: The batch size that the broker advises because of the topic's quota, or 0.
     """
@@ -269,6 +270,7 @@ class Outcome:
     done: list[Pending] = field(default_factory=list)
     again: list[Pending] = field(default_factory=list)
     deferred: list[Pending] = field(default_factory=list)
+    set_aside: list[Pending] = field(default_factory=list)
     moves: bool = False
     count_max: int = 0
 
@@ -584,6 +586,8 @@ class BatchSender:
             return self._fail(batch, error)
         if action is Action.DEFER:
             return Outcome(deferred=batch)
+        if action is Action.SET_ASIDE:
+            return Outcome(set_aside=batch)
         return Outcome(again=batch, moves=True) if action is Action.MOVE else None
 
     def last_failure(self, topic: str, since_s: float) -> str:
@@ -726,6 +730,7 @@ class BatchSender:
             bound_at += total_messages(first)
         part = await self.deliver(queue, rest, may_leave=may_leave, bound_at=bound_at)
         part.sent += total.sent
+        part.set_aside += total.set_aside
         part.done, part.deferred = total.done + part.done, total.deferred + part.deferred
         return part
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import Annotated, Final
 
-from msgspec import Meta, Raw, Struct
+from msgspec import DecodeError, Meta, Raw, Struct, json
 
 from dledger.errors import MalformedBodyError
 
@@ -21,6 +21,7 @@ _SIZE_BYTES: Final = 4
 _Int32 = Annotated[int, Meta(ge=-(1 << 31), lt=1 << 31)]
 _QueueId = Annotated[int, Meta(ge=0, lt=1 << 31)]
 _Offset = Annotated[int, Meta(ge=0, lt=1 << 62)]
+_Time = Annotated[int, Meta(ge=0, lt=1 << 56)]
 _BrokerName = Annotated[str, Meta(min_length=1, max_length=127)]
 
 
@@ -218,6 +219,41 @@ class JoinTopic(Struct, frozen=True):
 
     topic: str
     broker_name: _BrokerName
+    generation: _Offset = 0  # the base of its offsets
+
+
+class TopicIds(Struct, frozen=True, array_like=True):
+    """The next `count` digests of a lookup.
+
+    Attributes:
+        view: The digest of the sender's view of the topic.
+        expires_ms: A time on the sender's clock by which the ids expire, if it stores them.
+    """
+
+    topic: str
+    view: str
+    expires_ms: _Time
+    count: _QueueId
+
+
+class IdQuery(Struct, frozen=True, array_like=True):
+    """The sender, its clock and the topics of FIND_DEDUP_IDS. Older versions ignore this field."""
+
+    broker_name: _BrokerName
+    clock_ms: _Time
+    topics: list[TopicIds]
+
+    def __post_init__(self) -> None:
+        if any(each.expires_ms <= self.clock_ms for each in self.topics):
+            raise ValueError("the ids have expired")
+
+
+def decode_query(text: str) -> IdQuery:
+    """Decode `EXT_ID_QUERY`, or raise `MalformedBodyError`."""
+    try:
+        return json.decode(text, type=IdQuery)
+    except (DecodeError, UnicodeError) as error:
+        raise MalformedBodyError(f"malformed query for deduplication ids: {error}") from error
 
 
 class FoundIds(Struct, frozen=True):
@@ -226,10 +262,29 @@ class FoundIds(Struct, frozen=True):
     Attributes:
         stored: The messages that the broker group has stored under these ids, by digest.
         is_contested: Whether it is about to store a message under one of the ids.
+        pointers: The broker groups that may have stored ids whose home it is.
+        uncovered: By topic, those that may have stored any. A topic is absent if all may have.
     """
 
     stored: dict[bytes, StoredSend]
     is_contested: bool
+    pointers: dict[bytes, list[str]] = {}
+    uncovered: dict[str, list[str]] = {}
+
+
+class HomeStep(Enum):
+    """What the receiver of PREPARE_DEDUP_HOMES does before it reads its clock."""
+
+    READ = "read"  # nothing
+    JOIN = "join"  # become a peer
+    COVER = "cover"  # read the clocks of its peers
+
+
+class PrepareHomes(Struct, frozen=True):
+    """Request of PREPARE_DEDUP_HOMES."""
+
+    topic: str
+    step: HomeStep
 
 
 class CopyIds(Struct, frozen=True, kw_only=True):

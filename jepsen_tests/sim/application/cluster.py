@@ -17,6 +17,7 @@ from typing import Any, Final
 from broker import server as broker_server
 from broker import task_health
 from broker.config import DEDUP_IDS_MAX, BrokerConfig, TimersSection
+from broker.dedup import homes
 from broker.migration import export
 from broker.pop import stock
 from broker.send import backlog_limits
@@ -176,6 +177,7 @@ class SimulatedCluster:
         """Route file changes to the simulated disks. Afterwards, end the brokers."""
         time = SimpleNamespace(monotonic=self.loop.time, time=lambda: self.clock.wall_ms() / 1000)
         is_eager = self.scenario.cluster.has_eager_stocks
+        view_min = 2 if self.scenario.cluster.has_early_homes else homes.VIEW_MIN
         try:
             with (
                 watched(self.directory, self._changed),
@@ -192,6 +194,8 @@ class SimulatedCluster:
                     (backlog_limits, "REFRESH_AFTER_REFUSAL_S", _REPORTED_S),
                     (stock, "DEMAND_MIN", 1 if is_eager else stock.DEMAND_MIN),
                     (stock, "WINDOW_S", 1.0 if is_eager else stock.WINDOW_S),
+                    (homes, "VIEW_MIN", view_min),
+                    (homes, "REVIEW_MS", 500),
                     (task_health, "INSTANCE_IDLE_S", 4 * _REPORTED_S),
                     (export, "BATCH_BYTES_MAX", _DISK_UNIT_BYTES // 8),  # to fit the small margins
                 )(),

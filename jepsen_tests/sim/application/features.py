@@ -44,6 +44,7 @@ from jepsen_tests.sim.application.scenario import (
 )
 
 LARGE_CLUSTERS: Final = 1_000_000  # a `first_seed`
+ID_HOMES: Final = 1_020_000  # another
 _FEATURE_COUNTS: Final = (4, 6, 8, 10, 12, 16)
 _TOPIC_NAMES: Final = {"priority": "jobs", "lite": "chats"}
 _POLICY_VALUES: Final[dict[str, tuple[float, ...]]] = {
@@ -304,6 +305,14 @@ _message_ttls: Final = _varied_sends("ttl_s", {*get_args(SendKind)}, (1.0, HOUR_
 def _id_limit(draft: Draft) -> None:
     draft.change_cluster(ids_max=(4, 8))
     _sends("dedup-id", 5)(draft)
+
+
+def _id_homes(draft: Draft) -> None:
+    draft.change_cluster(broker_groups=(2,), has_early_homes=(True,))
+    for topic in draft.topics:
+        keyless = {"key": ""} if topic.kind != "lite" else {}  # so that they change queues
+        for is_scheduled in (False, False, False, False, True):
+            draft.send(topic, kind="dedup-id", count=4, is_scheduled=is_scheduled, **keyless)
 
 
 def _timer_limit(draft: Draft) -> None:
@@ -622,6 +631,15 @@ FEATURES: Final = (
     _send_feature("batch"),
     _send_feature("transaction"),
     _send_feature("dedup-id"),
+    Feature(
+        "id-homes",
+        _id_homes,
+        evidence.copies(
+            lambda j, copy: j.sent[copy.id].kind == "dedup-id" and j.count_storing() > 1
+        ),
+        3.0,
+        ID_HOMES,
+    ),
     Feature("schedule", _schedules, evidence.stored(lambda sent: sent.is_scheduled)),
     Feature("outbox", _outbox, evidence.stored(lambda sent: sent.kind == "outbox")),
     Feature("id-limit", _id_limit, evidence.refused("limits.dedup_ids_max")),

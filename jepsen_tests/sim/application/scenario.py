@@ -48,6 +48,7 @@ class Cluster:
         latency_s: The latency of packets and of disk syncs.
         relays: The number of relays of the outbox.
         has_eager_stocks: Leaders lease messages ahead even if few are consumed.
+        has_early_homes: Deduplication ids have homes from two broker groups on.
         old_level: If set, the replicas begin with a release whose highest feature level it is.
     """
 
@@ -64,6 +65,7 @@ class Cluster:
     latency_s: float = 0.001
     relays: int = 1
     has_eager_stocks: bool = False
+    has_early_homes: bool = False
     old_level: int = 0
 
     def of(self, broker_name: str) -> Cluster:

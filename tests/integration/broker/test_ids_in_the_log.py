@@ -205,8 +205,8 @@ async def test_a_large_batch_of_duplicates_is_looked_up_in_steps(tmp_path, monke
 
         monkeypatch.setattr(admission._table, "stored_sends", counted)
         digests, results = digests_of("t", [*ids, b"new"]), []
-        topics = [group.leader.store.topic("t")]
-        admission.look_up(Lookup(topics, digests, results.append, pytest.fail))
+        sends = [mock.Mock(topic=group.leader.store.topic("t"), digests=digests)]
+        admission.look_up(Lookup(sends, digests, results.append, pytest.fail))
         await until(lambda: results, "the lookup has ended")
         assert [results[0][each].queue_offset for each in digests[:-1]] == [*range(len(ids))]
         assert digests[-1] not in results[0]
@@ -231,10 +231,11 @@ async def test_a_silent_peer_fails_all_waiting_lookups_at_once(tmp_path, monkeyp
         admission = group.leader._services.sends.deduplicated._admission
         claim = mock.AsyncMock(side_effect=PeerUnavailableError(FlowControlError("silent")))
         monkeypatch.setattr(admission, "_claim", claim)
-        topics, errors = [group.leader.store.topic("t")], []
+        topic, errors = group.leader.store.topic("t"), []
         for request in range(10):
             digests = digests_of("t", [b"%d-%d" % (request, n) for n in range(1024)])
-            admission.look_up(Lookup(topics, digests, pytest.fail, errors.append))
+            sends = [mock.Mock(topic=topic, digests=digests)]
+            admission.look_up(Lookup(sends, digests, pytest.fail, errors.append))
         await until(lambda: len(errors) == 10, "all have failed")
         assert claim.await_count == 1
 

@@ -52,6 +52,7 @@ def test_seeds_with_switches_between_sites(feature):
             "many-broker-groups exchanges",
             "group-outage exchanges",
             "two-broker-groups upgrade-from-3",
+            "many-broker-groups id-homes",
         ]
     ),
 )

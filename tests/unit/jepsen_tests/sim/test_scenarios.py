@@ -5,6 +5,7 @@ from collections import Counter
 from jepsen_tests.sim.application import features
 from jepsen_tests.sim.application.features import (
     FEATURES,
+    ID_HOMES,
     LARGE_CLUSTERS,
     REFUSED_PAIRS,
     Feature,
@@ -22,7 +23,8 @@ OPTIONAL = {feature.name for feature in FEATURES if feature.evidence is not None
 
 
 def test_each_seed_switches_most_features_off_and_all_features_occur():
-    chosen = [chosen_features(seed) for seed in range(LARGE_CLUSTERS, LARGE_CLUSTERS + 600)]
+    seeds = [*range(LARGE_CLUSTERS, LARGE_CLUSTERS + 540), *range(ID_HOMES, ID_HOMES + 60)]
+    chosen = [*map(chosen_features, seeds)]
     assert max(map(len, chosen)) < len(OPTIONAL) / 2
     counts = Counter(name for names in chosen for name in names)
     assert counts.keys() == OPTIONAL
