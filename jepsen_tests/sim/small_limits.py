@@ -12,6 +12,7 @@ from random import Random
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
+from broker import dispatcher
 from broker.disk import compaction, indexer, queue_trimmer
 from broker.lite import delivery, ready_topics, subscriptions, sweeper
 from broker.messages import read_budget
@@ -28,6 +29,7 @@ _SMALL: tuple[tuple[ModuleType, str, float], ...] = (
     (selection, "UNITS_SCANNED_MAX", 6),
     (read_budget, "CHARGES_PER_TIME_CHECK", 2),
     (scheduler, "UNIT_S", 0.002),
+    (dispatcher, "_CHANGE_UNITS", 2),  # its true time; more would pause a team for over a second
     (selection, "CANDIDATES_MAX", 4),
     (selection, "RUNS_SEEN_MAX", 3),
     (selection, "RUNS_MAX", 8),
