@@ -21,7 +21,6 @@ from broker.capacity.usage import Usage
 from broker.config import BrokerConfig
 from broker.consumers.client_registry import ClientRegistry
 from broker.consumers.group_filters import GroupFilters
-from broker.consumers.recent_releases import RecentReleases
 from broker.interfaces import LogView, RaftView
 from broker.messages.topic_orders import TopicOrders
 from broker.reading.message_ages import MessageAges
@@ -72,7 +71,6 @@ class BrokerContext:
         waiting_tables: The requests that wait for messages, by kind.
         unrecorded_subscriptions: The consumer groups whose subscription is not replicated yet, by
             topic. Only `Subscribers` changes it.
-        releases: The consumer groups that were recently released or deleted.
         deleting_queues: The task queues whose deletion may be in the log but not applied.
         duplicates: The messages that were dropped for their deduplication ids.
         activity: Recent consumer activity, for diagnostics.
@@ -117,7 +115,6 @@ class BrokerContext:
     grpc_address: str = ""
     waiting_tables: list[Sized] = field(default_factory=list)
     unrecorded_subscriptions: dict[str, set[str]] = field(default_factory=dict)
-    releases: RecentReleases = field(default_factory=RecentReleases)
     deleting_queues: set[str] = field(default_factory=set)
     topic_orders: TopicOrders = field(default_factory=TopicOrders)
     authorizer: Authorizer | None = None

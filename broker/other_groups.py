@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -60,6 +60,13 @@ class OtherGroups:
         if found and not known:
             raise TargetUnavailableError("no nameserver lists the broker groups")
         return sorted(self._remembered.union(*known) - {config.broker_name})
+
+    def remember(self, present: Iterable[str], forgotten: Iterable[str]) -> None:
+        """Record what the catalog states about the broker groups."""
+        self._remembered.update(present)
+        for name in forgotten:
+            self._remembered.discard(name)
+            self._leaders.pop(name, None)
 
     def last_known_names(self) -> list[str]:
         """Return the other broker groups that are known without asking a nameserver."""

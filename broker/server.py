@@ -779,10 +779,9 @@ class Broker:
         self._tasks.spawn(record_retention(services.context, services.live), "record-retention")
         interval_s = self.config.store.snapshot_interval_s
         self._tasks.spawn(snapshotter.run(interval_s, self._tasks.health), "snapshots")
-        self._tasks.spawn(services.peer_groups.run(), "exchange-topic-groups")
         task_queues = services.task_queues
         guard = DeletionGuard(
-            services.context, task_queues, services.peer_groups, services.lite_sweeper
+            services.context, task_queues, services.other_holders, services.lite_sweeper
         )
         repair = StateRepair(
             services.stores, self._maintenance, snapshotter.take, self._tasks.health

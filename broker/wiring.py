@@ -16,7 +16,6 @@ from broker.ack_and_send.writer import OutputWriter
 from broker.activity.statistics import SAMPLE_S, Statistics
 from broker.admin.creation_guard import CreationGuard
 from broker.admin.dead_letters import DeadLetterHandlers
-from broker.admin.peer_groups import PeerGroups
 from broker.admin.replicas import ReplicaHandlers
 from broker.admin.settings import SettingsHandlers
 from broker.admin.users import AccessHandlers
@@ -26,10 +25,14 @@ from broker.append.validation import MessageEncoder
 from broker.append.write_gate import WriteGate
 from broker.capacity.usage import Usage
 from broker.catalog.access import AccessRows
+from broker.catalog.adoption import Adoption
 from broker.catalog.handlers import CatalogHandlers
+from broker.catalog.other_holders import OtherHolders
 from broker.catalog.own_facts import OwnFacts
 from broker.catalog.reporter import Reporter
+from broker.catalog.rounds import Rounds
 from broker.catalog.service import Catalog
+from broker.catalog.view import TopicView
 from broker.clients.assignment import AssignmentHandlers
 from broker.clients.connection_lists import ConnectionLists
 from broker.clients.consumer_relay import RelayHandlers
@@ -163,7 +166,7 @@ class Services:
     live: LiveSettings
     topics: TopicChanges
     other_groups: OtherGroups
-    peer_groups: PeerGroups
+    other_holders: OtherHolders
     task_queues: TaskQueues
     commits: OffsetCommits
     encoder: MessageEncoder
@@ -342,7 +345,6 @@ def make_services(
     transactions = TransactionService(context, creator, encoder, producers, store_host=store_host)
     lock_clock = LockClock(store.rows, context.clock)
     raft.add_listener(lock_clock)
-    topics = TopicChanges(context, client, lambda: peer_groups.unknown)
     in_flight = PendingChanges(context.raft, context.log)
     lease_batcher = LeaseBatcher(context, in_flight)
 
@@ -358,20 +360,23 @@ def make_services(
         context, creator, in_flight, store_host=store_host, on_dead_lettered=on_dead_lettered
     )
     other_groups = OtherGroups(context, client)
-    # With its own `OtherGroups`, because the polling counts every broker group that has responded.
-    catalog = Catalog(context, OtherGroups(context, client))
+    catalog = Catalog(context, other_groups)
     own_facts = OwnFacts(context, catalog.peers)
     reporter = Reporter(context, catalog, own_facts)
     imports = ImportHandlers(context, creator, timers, other_groups, store_host=store_host)
     exporter = Exporter(context, other_groups, resets.pending)
-    peer_groups: PeerGroups = PeerGroups(
+    view = TopicView(context, catalog.peers, own_facts)
+    rounds = Rounds(context, catalog, other_groups, own_facts, view)
+    adoption = Adoption(
         context,
         creator,
-        topics,
-        other_groups,
+        rounds,
+        lambda topic: topics.is_being_reset(topic),
         lambda topic_id, queue: exchanges.add(topic_id, queue),
     )
-    times = SubscriptionTimeHandlers(context, other_groups, peer_groups.owners, subscribers)
+    other_holders = OtherHolders(context, catalog, rounds, adoption, reporter)
+    topics: TopicChanges = TopicChanges(context, client, other_holders)
+    times = SubscriptionTimeHandlers(context, other_groups, rounds, subscribers)
     lite_subscriptions = LiteSubscriptions(context, creator, reader)
     lite = LiteDelivery(
         context,
@@ -410,8 +415,8 @@ def make_services(
         context, creator, commits, reader, resets.pending, times, crashes, redirect=redirect
     )
     others = OtherReplicas(context, client)
-    task_queues = TaskQueues(context, peer_groups.owners.is_kept)
-    creations = CreationGuard(context, peer_groups.owners, peer_groups.creations, other_groups)
+    task_queues = TaskQueues(context, view.is_kept)
+    creations = CreationGuard(context, creator, rounds, other_holders)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     homes = Homes(context, ids, peers, other_groups)
     admission = Admission(context, ids, peers, homes, Queries(context, peers, other_groups))
@@ -492,8 +497,11 @@ def make_services(
         subscribers,
         access,  # before `catalog`: with another key, it must stop following before a fetch
         catalog,
+        view,
+        rounds,
         own_facts,
         reporter,
+        other_holders,
     )
     handlers = (
         sends,
@@ -509,12 +517,13 @@ def make_services(
         times,
         clients,
         crashes,
-        TopicHandlers(context, reader, topics, creations.check, peer_groups.owners),
-        GroupHandlers(context, peer_groups.queue_deleted),
+        TopicHandlers(context, reader, topics, creations.clearing, other_holders),
+        GroupHandlers(context, rounds.announce),
         ReleaseHandlers(context),
         FilterHandlers(context),
         subscribers,
-        peer_groups,
+        rounds,
+        adoption,
         QueryHandlers(context, reader),
         InfoHandlers(context, forwarder),
         ReplicaHandlers(context),
@@ -555,8 +564,8 @@ def make_services(
         lite,
         LitePurgeHandlers(context),
         LiteTools(context, reader, lite_subscriptions, lite),
-        BindingHandlers(context, exchanges, peer_groups),
-        QueueDeletionHandlers(context, peer_groups.queue_deleted),
+        BindingHandlers(context, exchanges, rounds),
+        QueueDeletionHandlers(context, rounds.announce),
         DuplicateHandlers(context, ids),
         DedupHandlers(context, ids, peers, homes, admission, other_groups),
         AckAndSendHandlers(
@@ -583,7 +592,7 @@ def make_services(
         live=live,
         topics=topics,
         other_groups=other_groups,
-        peer_groups=peer_groups,
+        other_holders=other_holders,
         task_queues=task_queues,
         commits=commits,
         encoder=encoder,

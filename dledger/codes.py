@@ -167,7 +167,7 @@ class RequestCode(IntEnum):
     GET_TOPIC_GROUPS = 30_146
     RELEASE_TOPIC = 30_147
     ADD_TOPIC_GROUPS = 30_148
-    EXCHANGE_TOPIC_GROUPS = 30_149
+    EXCHANGE_TOPIC_GROUPS = 30_149  # of version 0.3, which falls back to GET_METADATA
     GET_METADATA = 30_150
     COPY_USERS = 30_151
     IMPORT_USERS = 30_152
@@ -217,6 +217,7 @@ class RequestCode(IntEnum):
     GET_CATALOG = 30_303
     MOVE_CATALOG = 30_304
     JOIN_CATALOG = 30_305
+    EXCHANGE_FACTS = 30_306
 
 
 class ResponseCode(IntEnum):
@@ -448,7 +449,7 @@ EXCHANGE_SUFFIX = "%exchange"
 REPLIES_SUFFIX = "%replies"  # of the topic for the results of Celery's `rpc://` backend
 # The attribute of an exchange that names the broker groups that were down at its creation.
 EXCHANGE_AWAITS = "exchange.awaits"
-# The attribute of an exchange that has adopted a binding which another broker group may have lost.
+# An attribute that version 0.3 gave to some exchanges. It has no effect.
 EXCHANGE_DOUBTED = "exchange.doubted"
 # A topic attribute. The topic has been made to wait for the consumer group of its own name, or was
 # released from it, so further tasks change nothing.

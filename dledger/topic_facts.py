@@ -50,6 +50,11 @@ class Facts(Struct, frozen=True, kw_only=True, omit_defaults=True):
     intents: list[str] = []
     is_complete: bool = False
 
+    @property
+    def changing_queues(self) -> set[str]:
+        """The queues whose rules the member is about to change."""
+        return set(self.intents) - {CREATION, PARENT_CREATION}
+
     def is_like(self, other: Facts) -> bool:
         """Return whether two statements differ only in their position."""
         return self == replace(other, position=self.position)

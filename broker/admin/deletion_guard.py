@@ -4,7 +4,7 @@ Retention decides from this broker group's state. Before its decision is replica
 gathers the facts that this state may lack, and lowers the new minimum offsets accordingly:
 
 * An unmarked topic may be a task queue (`task_queues`).
-* Another broker group may keep the topic longer, or know further consumer groups (`peer_groups`).
+* Another broker group may keep the topic longer, or know further consumer groups (`catalog`).
 * The offsets in a parent of lite topics may date from before it was kept (`lite.sweeper`).
 
 If a fact cannot be established, the topic concerned loses nothing in this pass. That includes the
@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection
 from typing import Final
 
-from broker.admin.peer_groups import Heard, PeerGroups
+from broker.catalog.other_holders import OtherHolders
 from broker.context import BrokerContext
 from broker.disk.queue_trimmer import Minimums
 from broker.lite.sweeper import LiteSweeper
@@ -43,12 +43,12 @@ class DeletionGuard:
         self,
         context: BrokerContext,
         task_queues: TaskQueues,
-        peers: PeerGroups,
+        others: OtherHolders,
         sweeper: LiteSweeper,
     ) -> None:
         self._context = context
         self._task_queues = task_queues
-        self._peers = peers
+        self._others = others
         self._sweeper = sweeper
 
     async def review(self, minimums: Minimums, first_stored: Callable[[Queue], int]) -> Minimums:
@@ -67,11 +67,13 @@ class DeletionGuard:
         with context.tasks.health.attempt(TASK):
             if wanted:
                 await self._inspect(wanted)
-                heard, consumption = await self._peers.ask(), await Consumption.load(context)
+                topics = filter(None, map(store.topic_by_id, wanted))
+                held = await self._others.confirm([topic.name for topic in topics])
+                consumption = await Consumption.load(context)
                 for topic_id, queues in wanted.items():
-                    if (topic := store.topic_by_id(topic_id)) is not None:
+                    if (topic := store.topic_by_id(topic_id)) and topic.name not in held:
                         with skip_topic_on_error(context, TASK, topic.name):
-                            limits |= await self._limits(topic, queues, heard, consumption)
+                            limits |= await self._limits(topic, queues, consumption)
                     await asyncio.sleep(0)
         lowered = ((queue, min(minimum, limits.get(queue, minimum))) for queue, minimum in minimums)
         return [(queue, at) for queue, at in lowered if at > store.queue_bounds(*queue)[0]]
@@ -97,7 +99,7 @@ class DeletionGuard:
 
     def held_topics(self) -> Collection[str]:
         """Return the topics that lose no messages until a broker group responds or is upgraded."""
-        return {*self._peers.unknown, *paused_topics(self._context.store)}
+        return {*self._others.held, *paused_topics(self._context.store)}
 
     def _needs_review(self, topic: TopicConfig) -> bool:
         return waits_for_any_group(topic) or is_undecided(self._context, topic)
@@ -115,15 +117,11 @@ class DeletionGuard:
             await asyncio.sleep(0)
 
     async def _limits(
-        self, topic: TopicConfig, queues: dict[int, range], heard: Heard, consumption: Consumption
+        self, topic: TopicConfig, queues: dict[int, range], consumption: Consumption
     ) -> dict[Queue, int]:
         """Return the highest safe minimum of a topic's queues; nothing if none may be raised."""
-        if topic.name in heard.unknown:
-            return {}
         if policy_of(topic).keep_until_consumed:
-            limits = await self._consumed(topic, queues, heard, consumption)
-        elif topic.name in heard.kept:
-            return {}
+            limits = await self._consumed(topic, queues, consumption)
         else:
             limits = {(topic.topic_id, at): expired.stop for at, expired in queues.items()}
         async for queue, limit in paced(limits.items()):
@@ -134,15 +132,15 @@ class DeletionGuard:
         return limits
 
     async def _consumed(
-        self, topic: TopicConfig, queues: dict[int, range], heard: Heard, consumption: Consumption
+        self, topic: TopicConfig, queues: dict[int, range], consumption: Consumption
     ) -> dict[Queue, int]:
         """Return the offsets up to which every known group has consumed a kept topic."""
         if self._task_queues.has_skipped_workers or not has_group_table(self._context.store):
             return {}
         if topic.is_lite and not await self._sweeper.is_covered(topic.topic_id):
             return {}
-        limits = {}
+        limits, remote = {}, () if topic.is_lite else self._others.view.groups(topic.name)
         async for queue_id, expired in paced(queues.items()):
-            offset, _ = consumption.first_unconsumed(topic, queue_id, heard.groups[topic.name])
+            offset, _ = consumption.first_unconsumed(topic, queue_id, remote)
             limits[topic.topic_id, queue_id] = max(expired.start, offset)
         return limits

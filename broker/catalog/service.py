@@ -57,6 +57,7 @@ class Catalog(Service):
 
     Attributes:
         trouble: Since when, on the monotonic clock, and why this leader has had no owner; or None.
+        has_synced: Whether the copy has been that of the owner at some time in this term.
     """
 
     def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
@@ -65,6 +66,7 @@ class Catalog(Service):
         self.copier = Copier(context, self.peers)
         self.take_over = TakeOver(context, self.peers, self.copier)
         self.trouble: tuple[float, str] | None = None
+        self.has_synced = False
         self._task: asyncio.Task[None] | None = None
         self._role: object = None
         self._applied = asyncio.Event()  # replaced whenever it is set
@@ -140,6 +142,7 @@ class Catalog(Service):
     def on_serving(self, term: int) -> None:
         """Start the leader's task."""
         self.peers.forget_all()
+        self.has_synced = False
         self._restart()
 
     def on_stopped_serving(self) -> None:
@@ -193,6 +196,7 @@ class Catalog(Service):
         """Ask the members that do not fetch, which may have another owner; update their rows."""
         peers, now_s = self.peers, self._context.clock.monotonic()
         self._review_wanted.clear()
+        self.has_synced = True
         directory = await peers.directory()
         await peers.ask(
             [
@@ -215,9 +219,9 @@ class Catalog(Service):
         """Wait for the owner's next change. Without an owner, look for one and raise the cause."""
         if owner := _followed(own):
             with suppress(TargetUnavailableError, RequestError):
-                wait_s = 0.0 if self.trouble else FETCH_WAIT_S
+                wait_s = FETCH_WAIT_S if self.has_synced and not self.trouble else 0.0
                 if self._has_copy_of_owner(await self.copier.fetch(owner, wait_s)):
-                    self.trouble = None
+                    self.trouble, self.has_synced = None, True
                     return await asyncio.sleep(FETCH_GAP_S)
         peers, directory = self.peers, await self.peers.directory()
         due = rules.successors(own, directory, peers.members(), peers.heard)

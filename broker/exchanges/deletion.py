@@ -10,13 +10,14 @@ are on their way to the log, and admits no other until the entry is applied.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from broker import system_topics
 from broker.access.permissions import DELETE, on_group, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
+from broker.replicated.bindings import is_bound
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.metadata_commands import DeleteQueue
@@ -29,7 +30,6 @@ from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
 from dledger.errors import InvalidParameterError
 from dledger.message import validate_group, validate_topic
-from dledger.remoting.bodies.topic_groups import ALL_TOPICS
 from dledger.remoting.commands import Command
 from dledger.remoting.pop_headers import EXT_DELETED, DeleteQueueHeader
 from dledger.remoting.server import Connection
@@ -41,10 +41,10 @@ logger = logging.getLogger(__name__)
 class QueueDeletionHandlers:
     """Handler that deletes a task queue: its topic, its consumer group and its bindings."""
 
-    def __init__(self, context: BrokerContext, on_deleted: Callable[[str], None]) -> None:
-        """`on_deleted` is `PeerGroups.queue_deleted`."""
+    def __init__(self, context: BrokerContext, announce: Callable[[], Awaitable[None]]) -> None:
+        """`announce` is that of `Rounds`."""
         self._context = context
-        self._on_deleted = on_deleted
+        self._announce = announce
 
     @handles(
         Code.DELETE_QUEUE,
@@ -75,11 +75,12 @@ class QueueDeletionHandlers:
             header.if_empty and context.usage.of(Resource.DELAYED_MESSAGES, name)
         )
         sources = topics_of(context.store.rows, name)
+        was_bound = is_bound(context.store.rows, name)
         deletion = DeleteQueue(name, header.if_empty, context.clock.wall_ms())
         is_deleted = not is_needed and await self._submit(deletion)
         if is_deleted:
-            self._on_deleted(name)
-            context.releases.record(ALL_TOPICS, name, context.clock.monotonic())
+            if was_bound:
+                await self._announce()
             context.audit(command, f"deleted topic and group {name}: if_empty={header.if_empty}")
             logger.info("task queue deleted: queue=%s", name)
             for exchange in filter(self._is_kept_for_nobody, sources):

@@ -7,13 +7,14 @@ from the first message of the new generation.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.access.permissions import MAKE, PUB, SUB, checks, of_topic, on_group, on_topic
+from broker.catalog.rounds import Round, Rounds
 from broker.context import BrokerContext
 from broker.exchanges.router import ExchangeRouter, RoutedRange
 from broker.handler_registry import HandledBy, handles
@@ -26,7 +27,6 @@ from broker.replicated.pop_table import queue_key, queue_row
 from broker.replicated.topic_generations import generation_of
 from broker.topics.initial_offsets import encode_initial_offsets
 from broker.topics.provisional_exchanges import is_provisional
-from dledger.codes import EXCHANGE_DOUBTED
 from dledger.codes import RequestCode as Code
 from dledger.errors import FlowControlError, InvalidParameterError, TopicNotFoundError
 from dledger.message import validate_group, validate_topic
@@ -48,27 +48,6 @@ DECLARING_S: Final = 3.0
 _POLL_S: Final = 0.005
 
 
-class PeerBinding(NamedTuple):
-    """A task queue's last known rules in another broker group; None if it has not reported them."""
-
-    rules: list[BindingRule] | None
-    is_silent: bool
-
-
-class Peers(Protocol):
-    """The bindings in the other broker groups. See `broker.admin.peer_groups.PeerGroups`."""
-
-    async def peer_bindings(
-        self, topic: str, queue: str, change: BindingChange
-    ) -> dict[str, PeerBinding]:
-        """Announce a change of a queue's rules. Return its rules in the groups that matter."""
-        ...
-
-    def may_have_removed(self, topic: str, queue: str, rules: Collection[BindingRule]) -> set[str]:
-        """Return the broker groups that have removed one of these rules, or may have."""
-        ...
-
-
 class BindingHandlers:
     """Handler that reads and changes the bindings of a task queue to an exchange."""
 
@@ -76,9 +55,9 @@ class BindingHandlers:
         self,
         context: BrokerContext,
         router: ExchangeRouter,
-        peers: Peers,
+        rounds: Rounds,
     ) -> None:
-        self._peers = peers
+        self._rounds = rounds
         self._context = context
         self._router = router
 
@@ -124,7 +103,8 @@ class BindingHandlers:
         elif change.add:
             await self._bind(command, source, queue, change)
         elif change.remove:  # only a broker group that is down may have the rule
-            await self._reconciled(source, queue, change)
+            async with self._rounds.binding(source.name, queue) as asked:
+                self._reconciled(source, queue, change, asked)
         rules = bindings.rules_of(context.store.rows, source.topic_id, queue)
         state = BindingState(rules=rules, topic_id=source.topic_id, offsets=offsets)
         connection.reply(command, body=msgspec.json.encode(state))
@@ -150,34 +130,66 @@ class BindingHandlers:
             for entry in encode_initial_offsets(context.store, source.name, lows, [queue]):
                 await context.raft.submit(entry)
 
-    async def _reconciled(
+    def _may_be_missing_elsewhere(
         self, source: TopicConfig, queue: str, change: BindingChange
+    ) -> bool:
+        """Return whether another broker group has removed one of the added rules, or may have."""
+        added = set(() if change.from_start else change.add)
+        return bool(added) and any(
+            queue in facts.changing_queues
+            or ((rules := facts.bindings.get(queue)) is not None and not added.issubset(rules))
+            for facts in self._rounds.view.holders(source.name).values()
+        )
+
+    def _is_in_use(self, source: TopicConfig, queue: str, rule: BindingRule) -> bool:
+        """Return False if the other broker groups have removed a rule since it was copied.
+
+        Raises:
+            FlowControlError: They may be removing it.
+        """
+        others = [
+            it for it in self._rounds.view.holders(source.name).values() if queue in it.bindings
+        ]
+        users = [it for it in others if (rules := it.bindings[queue]) is None or rule in rules]
+        if users and all(queue in facts.changing_queues for facts in users):
+            raise FlowControlError(f"the bindings of {queue} are being changed; try again")
+        return bool(users) or not others
+
+    def _reconciled(
+        self, source: TopicConfig, queue: str, change: BindingChange, asked: Round
     ) -> BindingChange:
         """Return a change that keeps the rules equal to those of the other broker groups.
 
         Raises:
             FlowControlError: One that is down may miss the change, and therefore skip tasks.
         """
+        view, is_copy = self._rounds.view, change.from_start  # of rules that were bound earlier
         known = bindings.rules_of(self._context.store.rows, source.topic_id, queue)
-        is_copy = change.from_start  # of rules that were bound earlier
-        added = () if is_copy else change.add
-        removers = self._peers.may_have_removed(source.name, queue, added)
-        is_doubted = removers or (added and EXCHANGE_DOUBTED in source.attributes)
-        if bindings.changed(known or (), change.add, change.remove) == known and not is_doubted:
-            return change
-        # A report with a rule that is missing here may be older than the rule's removal.
+        if is_copy and known is not None:
+            add = [it for it in change.add if it in known or self._is_in_use(source, queue, it)]
+            change = replace(change, add=add)
+        # The view of a rule that is missing here may be older than the rule's removal.
         adds_rule = known is not None and not set(known).issuperset(change.add)
-        peers = await self._peers.peer_bindings(source.name, queue, change)
-        for name, (rules, is_silent) in peers.items():
-            if not is_silent:
-                if known is None and rules:  # one rule alone would skip the tasks of the others
-                    change = msgspec.structs.replace(change, add=[*rules, *change.add])
-                continue
-            is_applied = bindings.changed(rules or (), change.add, change.remove) == rules
-            if rules is None or name in removers or not (is_copy or (is_applied and not adds_rule)):
-                raise _outage_error(source, queue, name)
-            if known is None:  # the binding is older than the messages that arrived here
-                change = msgspec.structs.replace(change, add=[*rules, *change.add], from_start=True)
+        for name in sorted({*asked.responded, *asked.silent}):
+            facts = view.of_member(name, source.name)
+            rules, is_silent = facts.bindings.get(queue, []), name in asked.silent
+            if is_silent:
+                is_doubted = self._rounds.may_be_outdated() or not view.is_known(name)
+                if is_doubted or rules is None or queue in facts.changing_queues:
+                    raise _outage_error(source, queue, name)
+                if not view.may_hold(name, source.name):
+                    continue
+                is_applied = bindings.changed(rules, change.add, change.remove) == rules
+                if not (is_copy or (is_applied and not adds_rule)):
+                    raise _outage_error(source, queue, name)
+            if known is None and (
+                rules or is_silent
+            ):  # one rule alone would skip the others' tasks
+                # The binding in a silent broker group is older than the messages that arrived here.
+                from_start = change.from_start or is_silent
+                change = replace(
+                    change, add=bindings.changed(rules or (), change.add, ()), from_start=from_start
+                )
         return change
 
     def _may_start(
@@ -225,7 +237,22 @@ class BindingHandlers:
         *,
         is_late: bool = False,
     ) -> None:
-        change = await self._reconciled(source, queue, change)
+        known = bindings.rules_of(self._context.store.rows, source.topic_id, queue)
+        is_changed = bindings.changed(known or (), change.add, change.remove) != known
+        if is_changed or self._may_be_missing_elsewhere(source, queue, change):
+            async with self._rounds.binding(source.name, queue) as asked:
+                change = self._reconciled(source, queue, change, asked)
+                await self._commit(command, source, queue, change, is_late=is_late)
+
+    async def _commit(
+        self,
+        command: Command,
+        source: TopicConfig,
+        queue: str,
+        change: BindingChange,
+        *,
+        is_late: bool,
+    ) -> None:
         context, store = self._context, self._context.store
         known = bindings.rules_of(store.rows, source.topic_id, queue)
         rules = bindings.changed(known or (), change.add, change.remove)

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from broker.access.permissions import SEE, SERVERS, on_group, on_topic
 from broker.activity.consumer_activity import GroupQueue
+from broker.catalog.rounds import Rounds
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
@@ -27,7 +28,6 @@ from broker.replicated.interim_subscriptions import subscriptions_of
 from broker.system_topics import is_tool_group, reads_whole
 from broker.topics.consumption import awaited_groups
 from broker.topics.subscribers import Subscribers
-from broker.topics.topic_owners import TopicOwners
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
 from dledger.model import ConsumeFrom
@@ -70,12 +70,12 @@ class SubscriptionTimeHandlers:
         self,
         context: BrokerContext,
         others: OtherGroups,
-        owners: TopicOwners,
+        rounds: Rounds,
         subscribers: Subscribers,
     ) -> None:
         self._context = context
         self._others = others
-        self._owners = owners
+        self._rounds = rounds
         self._subscribers = subscribers
         # By consumer group and topic: the lookup, and its result.
         self._lookups: dict[tuple[str, str], tuple[asyncio.Task[None], _Reports]] = {}
@@ -147,15 +147,14 @@ class SubscriptionTimeHandlers:
         One that does not respond may have any time. That counts as `BEFORE_ALL_MS` in a topic that
         is kept until consumed, and is ignored in others.
         """
-        owners = self._owners
-        if is_kept(self._context, topic) and any(
-            not owners.has_reported(name) or name in owners.possible_owners(topic)
-            for name, report in reports.items()
-            if report is None
-        ):
+        silent = (name for name, report in reports.items() if report is None)
+        if is_kept(self._context, topic) and any(self._may_hold(name, topic) for name in silent):
             return BEFORE_ALL_MS
         times = (report.first_ms for report in reports.values() if report)
         return min(filter(None, times), default=None)
+
+    def _may_hold(self, name: str, topic: str) -> bool:
+        return self._rounds.may_be_outdated() or self._rounds.view.may_hold(name, topic)
 
     def _report(self, group: str, topic: str) -> _Report:
         context = self._context
@@ -175,10 +174,10 @@ class SubscriptionTimeHandlers:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
-            names = await self._others.names()
+            names = sorted({*await self._others.names(), *self._rounds.known()})
         except TargetUnavailableError:
-            names = self._others.last_known_names()
-            if not self._owners.has_listed_groups:
+            names = sorted({*self._others.last_known_names(), *self._rounds.known()})
+            if not (names or self._rounds.is_alone()):
                 found[_UNLISTED_GROUPS] = None
         reports = await asyncio.gather(*(self._ask(name, key) for name in names))
         found.update(zip(names, reports, strict=True))

@@ -100,6 +100,11 @@ def routes(rows: RowReader) -> list[tuple[int, str]]:
     ]
 
 
+def is_bound(rows: RowReader, queue: str) -> bool:
+    """Return whether the broker routes to a queue. Cost: a scan of all bindings."""
+    return any(name == queue for _, name in routes(rows))
+
+
 def queues_of(rows: RowReader, topic_id: int) -> list[str]:
     """Return the queues to which the broker routes from a topic, even those without rules."""
     return [key[_NAME_AT:].decode() for key, _ in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id))]

@@ -15,6 +15,7 @@ from broker.replicated import catalog_topics, fence, users
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.catalog_table import Local, Slot
 from dledger.catalog import NO_EPOCH, Change, Epoch, Outcome, Page, Row, Version
+from dledger.topic_facts import Facts
 from store.state.feature_tables import RowChanges
 from store.state.write_batch import WriteBatch
 
@@ -69,7 +70,23 @@ class FollowAccess(msgspec.Struct, frozen=True, array_like=True, tag=7):
     publication: Version
 
 
-Step = Promise | BeginEpoch | WriteRows | StorePage | SweepSpare | LeaveCatalog | FollowAccess
+class StoreStated(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    """Store or delete another member's unreported facts, by topic. Result: True."""
+
+    member: str
+    changes: dict[str, Facts | None]
+
+
+Step = (
+    Promise
+    | BeginEpoch
+    | WriteRows
+    | StorePage
+    | SweepSpare
+    | LeaveCatalog
+    | FollowAccess
+    | StoreStated
+)
 
 
 class UpdateCatalog(msgspec.Struct, frozen=True, array_like=True):
@@ -108,6 +125,9 @@ def _apply_step(rows: RowChanges, local: Local, step: Step) -> int:
             return _leave(rows, local, step)
         case FollowAccess():
             users.follow(rows, step.publication)
+            return True
+        case StoreStated():
+            catalog_topics.put_stated(rows, step.member, step.changes)
             return True
 
 

@@ -3,6 +3,10 @@
     "topic/", topic, "/", member -> msgpack `Facts`, which only that member changes
     "holders/", topic            -> msgpack `Holdings`, which the owner derives from those rows
 
+Beside the copy, each broker group stores the unreported facts that other members have stated:
+
+    "s", topic, "/", member      -> msgpack `Facts`, as a row in `catalog`
+
 A member reports the row of the topic `COMPLETE` after all others. A catalog with a single member
 has none of these rows. Retry topics and reserved topics are local, and have none either.
 """
@@ -14,14 +18,16 @@ from typing import Final, NamedTuple
 
 from msgspec.msgpack import Decoder, encode
 
-from broker.replicated.catalog_table import Rows, key_pages, read_row, read_rows
+from broker.replicated.catalog_table import KEY_BYTES_MAX, Rows, key_pages, read_row, read_rows
 from dledger.catalog import Version
 from dledger.topic_facts import Facts
+from store.state.feature_tables import CATALOG, RowChanges
 
 FACTS: Final = "topic/"
 HOLDERS: Final = "holders/"
 COMPLETE: Final = ""
 EVERY_TOPIC: Final = "/"  # among the changed topics, after the whole copy was replaced
+_STATED: Final = b"s"
 
 # By holder: its generation and the topic's ID there. A restore or a new creation changes them.
 type Holdings = dict[str, tuple[int, int]]
@@ -58,6 +64,26 @@ def reported_by(rows: Rows, topic: str, member: str) -> Facts | None:
 def topic_pages(rows: Rows) -> Iterator[set[str]]:
     """Yield the topics that have rows, in pages that are read on demand."""
     return map(topics_in, key_pages(rows, FACTS))
+
+
+def read_stated(rows: Rows) -> dict[str, dict[str, Facts]]:
+    """Return the stored unreported facts of other members, by member and topic."""
+    found: dict[str, dict[str, Facts]] = {}
+    for key, value in rows.scan(CATALOG, _STATED):
+        topic, _, member = key[len(_STATED) :].decode().partition("/")
+        found.setdefault(member, {})[topic] = decode_facts(value)
+    return found
+
+
+def put_stated(rows: RowChanges, member: str, changes: Mapping[str, Facts | None]) -> None:
+    """Store or delete a member's unreported facts. Leave out those whose key is too long."""
+    for topic, facts in changes.items():
+        if len(key := _STATED + f"{topic}/{member}".encode()) > KEY_BYTES_MAX:
+            continue
+        if facts is None:
+            rows.delete(CATALOG, key)
+        else:
+            rows.put(CATALOG, key, encode(facts))
 
 
 def key_of(topic: str, member: str) -> str:

@@ -161,12 +161,6 @@ def deleted_topics(rows: RowReader) -> list[str]:
     return [key.decode() for key, _ in rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX)]
 
 
-def former_groups(rows: RowReader) -> dict[str, list[str]]:
-    """Return the consumer groups that topics had when they were last deleted, by topic."""
-    found = rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX)
-    return {key.decode(): groups for key, value in found if (groups := _decode(value).groups)}
-
-
 def oldest_generation(rows: RowReader) -> tuple[str, TopicGeneration] | None:
     """Return the topic and the record that the next deletion replaces; None if there is room."""
     stored = rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX)

@@ -5,10 +5,10 @@ a command: when it is released from the topic, or when the group or the topic is
 goes by names, because a group can subscribe before the topic exists. The tools' groups never enter,
 because nobody consumes a topic for good under their names.
 
-A group may also be listed because another broker group waits for it (`broker.admin.peer_groups`).
-Such a row names its sources, and is reported only to broker groups that cannot ask one of them.
-Otherwise two could keep restoring a released group from each other. The group also gets an offset
-at the start of each queue in which it has none, so that it does not skip what was kept for it.
+A group may also be listed because another broker group has it (`broker.catalog.adoption`). Such a
+row names its sources, and is not reported. Otherwise two broker groups could keep restoring a
+released group from each other. The group also gets an offset at the start of each queue in which it
+has none, so that it does not skip what was kept for it.
 
 Rows in `pop`. One name is hashed, because two names can exceed the size of a key:
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Set
-from typing import NamedTuple
+from collections.abc import Collection, Set
+from typing import NamedTuple, Protocol
 
 from broker.context import BrokerContext
 from dledger.codes import Permission
@@ -13,6 +13,35 @@ from dledger.model import TopicConfig
 from dledger.remoting.commands import Command
 
 logger = logging.getLogger(__name__)
+
+
+class Creation(NamedTuple):
+    """How a topic is to be created: as a parent of lite topics, or despite an outage."""
+
+    is_lite: bool = False
+    is_forced: bool = False
+
+
+class Elsewhere(Protocol):
+    """A topic in the other broker groups. See `broker.catalog.other_holders.OtherHolders`."""
+
+    held: Collection[str]
+
+    async def confirm(self, topics: Collection[str]) -> set[str]:
+        """Ask all members, and adopt their facts. Return the topics that lose nothing now."""
+        ...
+
+    async def groups_elsewhere(self, topic: str) -> set[str]:
+        """Return a topic's consumer groups in its other holders."""
+        ...
+
+    def is_bound_elsewhere(self, topic: str) -> bool | None:
+        """Return whether a queue is bound to a topic elsewhere; None if that is unknown."""
+        ...
+
+    def may_exist_elsewhere(self, topic: str) -> bool:
+        """Return whether another member may have a topic."""
+        ...
 
 
 class Clearance(NamedTuple):

@@ -190,10 +190,6 @@ class Consumption:
         listed = topic_groups.groups_of(self._store.rows, topic)
         return {*listed, *self._unlisted.get(topic, ()), *implicit_groups(topic)}
 
-    def unlisted_topics(self) -> Iterable[str]:
-        """Return the topics, existing or not, that may wait for a group which the table lacks."""
-        return self._unlisted.keys()
-
     def own_groups_of(self, topic: str) -> Set[str]:
         """Return the consumer groups that have used a topic in this broker group."""
         listed = topic_groups.groups_of(self._store.rows, topic)

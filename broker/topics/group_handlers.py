@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Awaitable, Callable, Mapping, Set
 
 import msgspec
 
@@ -22,7 +22,7 @@ from broker.access.permissions import (
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import group_rules
-from broker.replicated import commands
+from broker.replicated import bindings, commands
 from broker.replicated.interim_subscriptions import (
     subscriptions_of,
     with_subscriptions,
@@ -56,7 +56,6 @@ from dledger.remoting.bodies.config_tables import (
     encode_group_config,
     encode_group_table,
 )
-from dledger.remoting.bodies.topic_groups import ALL_TOPICS
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import (
     DeleteGroupHeader,
@@ -74,10 +73,10 @@ RETRY_MAX = 1_000_000
 class GroupHandlers:
     """Handlers for the administration of consumer groups."""
 
-    def __init__(self, context: BrokerContext, on_deleted: Callable[[str], None]) -> None:
-        """`on_deleted` receives each consumer group that this leader is about to delete."""
+    def __init__(self, context: BrokerContext, announce: Callable[[], Awaitable[None]]) -> None:
+        """`announce` is that of `Rounds`."""
         self._context = context
-        self._on_deleted = on_deleted
+        self._announce = announce
 
     @handles(
         Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, at=HandledBy.LEADER, requires=[GROUP_IN_BODY]
@@ -147,12 +146,13 @@ class GroupHandlers:
     async def _delete(self, command: Command, name: str, *, with_offsets: bool) -> None:
         self._context.gate.check()
         authorize_deletion(self._context, command, latest_group(self._context, name))
-        self._on_deleted(name)
-        self._context.releases.record(ALL_TOPICS, name, self._context.clock.monotonic())
+        is_bound = bindings.is_bound(self._context.store.rows, name)
         await self._context.raft.submit(
             commands.encode_delete_group(name, delete_offsets=with_offsets)
         )
         self._context.audit(command, f"deleted group {name}: with_offsets={with_offsets}")
+        if is_bound and with_offsets:
+            await self._announce()
         retries = system_topics.retry_topic(name)
         if self._context.store.topic(retries) is not None:
             try:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Collection
 from typing import Final
 
 import msgspec
@@ -27,9 +27,11 @@ from broker.replicated.topic_groups import has_group_table
 from broker.scheduling.bulk_changes import PartlyDoneError
 from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import check_unchanged
+from broker.topics.clearance import Elsewhere
 from broker.topics.consumption import awaited_groups, implicit_groups
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
-from broker.topics.remote_topics import remote_consumer_groups, topic_route
+from broker.topics.remote_topics import topic_route
+from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.errors import DLedgerError, InvalidParameterError
 from dledger.model import TopicConfig
 from dledger.remoting.client import RemotingClient
@@ -54,10 +56,9 @@ class TopicChanges:
         self,
         context: BrokerContext,
         client: RemotingClient,
-        held_topics: Callable[[], Collection[str]],
+        elsewhere: Elsewhere,
     ) -> None:
-        """`held_topics` returns the topics whose consumer groups may not all be known here."""
-        self._held_topics = held_topics
+        self._elsewhere = elsewhere
         self._context = context
         self._client = client
         # By topic ID: the sum of the draining queues' end offsets, and when it last changed.
@@ -207,11 +208,9 @@ class TopicChanges:
             groups = self._consumers(config.name).union(remote_groups)
             if store.topic(config.name) is None:
                 groups.update(generation_of(store.rows, config.name).groups)
-            if looks_up:
-                own = self._context.config
-                groups |= await remote_consumer_groups(
-                    self._client, own.nameservers, config.name, here=own.broker_name
-                )
+            # The check before any other creation has found `remote_groups`.
+            if looks_up and (copy_of is not None or config.name.startswith(DEAD_LETTER_PREFIX)):
+                groups |= await self._elsewhere.groups_elsewhere(config.name)
             wanted += encode_initial_offsets(store, config.name, queues, groups)
         # Propose all in one loop iteration, so that no other entry comes between them.
         put, *begun = await asyncio.gather(*map(submit, wanted), return_exceptions=True)
@@ -230,11 +229,8 @@ class TopicChanges:
         topic = self._context.store.topic(name)
         if topic is None or not topic.read_queue_goal:
             return
-        groups = self._readers(name)
         going = range(topic.read_queue_goal, topic.read_queue_count)
-        if self._is_quiet(topic, going) and all(
-            self._is_consumed(topic, queue_id, groups) for queue_id in going
-        ):
+        if self._is_quiet(topic, going) and await self._are_consumed(topic, going):
             reduced = msgspec.structs.replace(
                 topic, read_queue_count=topic.read_queue_goal, read_queue_goal=0
             )
@@ -246,6 +242,18 @@ class TopicChanges:
                 name,
                 topic.read_queue_goal,
             )
+
+    async def _are_consumed(self, topic: TopicConfig, queue_ids: range) -> bool:
+        """Return whether queues are consumed, also by the groups of other broker groups."""
+
+        def are_consumed() -> bool:
+            groups = self._readers(topic.name)
+            return all(self._is_consumed(topic, queue_id, groups) for queue_id in queue_ids)
+
+        bounds = (self._context.store.queue_bounds(topic.topic_id, at) for at in queue_ids)
+        if are_consumed() and any(low < high for low, high in bounds):
+            await self._elsewhere.confirm([topic.name])
+        return are_consumed()
 
     def _is_quiet(self, topic: TopicConfig, queue_ids: range) -> bool:
         """Return whether the queues were never written or have been idle for `QUIET_S`."""
@@ -317,7 +325,7 @@ class TopicChanges:
         store = self._context.store
         low, high = store.queue_bounds(topic.topic_id, queue_id)
         positions = (store.consumer_offset(group, topic.name, queue_id) for group in groups)
-        is_known = bool(groups) and topic.name not in self._held_topics()
+        is_known = bool(groups) and topic.name not in self._elsewhere.held
         return low == high or (is_known and all((at or 0) >= high for at in positions))
 
     def _consumers(self, topic: str) -> set[str]:

@@ -81,7 +81,6 @@ class ReleaseHandlers:
             await context.raft.submit(
                 encode_with_attribute(context, config, OWN_GROUP_DECIDED, "true")
             )
-        context.releases.record(topic, group, context.clock.monotonic())
         was_listed = await context.raft.submit(encode_entry(ReleaseTopic(topic, group)))
         if was_listed:
             context.audit(command, f"released topic {topic} from group {group}")

@@ -1,8 +1,7 @@
-"""Queries to nameservers and other broker groups about a topic."""
+"""The query to the nameservers for a topic's route."""
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 from functools import partial
@@ -10,10 +9,9 @@ from typing import Final
 
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError
-from dledger.remoting.bodies.lists import decode_group_list
-from dledger.remoting.bodies.routes import BrokerData, TopicRouteData, decode_topic_route
+from dledger.remoting.bodies.routes import TopicRouteData, decode_topic_route
 from dledger.remoting.client import RemotingClient
-from dledger.remoting.headers import QueryTopicConsumersHeader, to_ext
+from dledger.remoting.headers import to_ext
 from dledger.remoting.nameserver_headers import GetRouteHeader
 from dledger.remoting.staggered_requests import ask_in_turn
 
@@ -52,37 +50,3 @@ async def topic_route(
                     error,
                 )
     return None
-
-
-async def remote_consumer_groups(
-    client: RemotingClient, nameservers: Sequence[str], topic: str, *, here: str
-) -> set[str]:
-    """Return the consumer groups of a topic in all broker groups except `here`.
-
-    Broker groups that do not respond are skipped, so that a topic can be created while part of the
-    cluster is down.
-    """
-    route = await topic_route(client, nameservers, topic)
-    brokers = [] if route is None else route.broker_datas
-    ext = to_ext(QueryTopicConsumersHeader(topic=topic, sharing_only=True))
-
-    async def query(broker: BrokerData) -> list[str]:
-        address = broker.addresses[min(broker.addresses)]
-        code = RequestCode.QUERY_TOPIC_CONSUME_BY_WHO
-        try:
-            response = await client.request(address, code, ext, timeout_s=RESPONSE_TIMEOUT_S)
-            return decode_group_list(response.body) if response.code == ResponseCode.SUCCESS else []
-        except DLedgerError as error:
-            logger.warning(
-                (
-                    "cannot query a topic's consumers in another broker group: topic=%s "
-                    "broker=%s reason=%s"
-                ),
-                topic,
-                broker.broker_name,
-                error,
-            )
-            return []
-
-    others = (broker for broker in brokers if broker.broker_name != here and broker.addresses)
-    return set().union(*await asyncio.gather(*map(query, others)))

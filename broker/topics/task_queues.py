@@ -135,7 +135,7 @@ class TaskQueues:
     def __init__(
         self, context: BrokerContext, is_kept_elsewhere: Callable[[str], bool] = lambda _: False
     ) -> None:
-        """`is_kept_elsewhere` is `TopicOwners.is_kept`."""
+        """`is_kept_elsewhere` is `TopicView.is_kept`."""
         self.has_skipped_workers = False
         self._is_kept_elsewhere = is_kept_elsewhere
         self._context = context

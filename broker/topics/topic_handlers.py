@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Set
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Mapping, Set
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -41,12 +41,11 @@ from broker.topics.attributes import (
 )
 from broker.topics.auto_creation import check_capacity
 from broker.topics.automatic_attributes import TopicChangingError
-from broker.topics.clearance import Clearance
+from broker.topics.clearance import Clearance, Creation, Elsewhere
 from broker.topics.consumption import awaited_groups, groups_for_copy
 from broker.topics.initial_offsets import delete_topic
 from broker.topics.provisional_exchanges import attribute_value
 from broker.topics.queue_changes import TopicChanges
-from broker.topics.topic_owners import TopicOwners
 from dledger import lite
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.attributes import MESSAGE_TYPE, Owner, check_unprotected
@@ -110,12 +109,14 @@ class TopicHandlers:
         context: BrokerContext,
         reader: MessageReader,
         changes: TopicChanges,
-        check_creation: Callable[[str, bool, bool], Awaitable[Clearance]],
-        owners: TopicOwners,
+        clearing: Callable[
+            [Mapping[str, Creation]], AbstractAsyncContextManager[dict[str, Clearance]]
+        ],
+        elsewhere: Elsewhere,
     ) -> None:
-        """`check_creation` is `CreationGuard.check`."""
-        self._owners = owners
-        self._check_creation = check_creation
+        """`clearing` is that of `CreationGuard`."""
+        self._elsewhere = elsewhere
+        self._clearing = clearing
         self._context = context
         self._reader = reader
         self._changes = changes
@@ -213,12 +214,12 @@ class TopicHandlers:
             await self._context.raft.read_barrier()
         topic = self._topic(command.header(GetTopicConfigHeader).topic)
         store = self._context.store
-        # A broker group that is down may be the only one that knows the bindings.
-        without = BINDINGS_UNKNOWN if self._owners.has_silent_owner(topic.name) else "0"
-        is_bound = has_bindings(store.rows, topic.topic_id) or self._has_hidden_queue(
-            command, topic
+        is_bound = (
+            has_bindings(store.rows, topic.topic_id)
+            or self._has_hidden_queue(command, topic)
+            or self._elsewhere.is_bound_elsewhere(topic.name)
         )
-        ext = {EXT_HAS_BINDINGS: "1" if is_bound else without}
+        ext = {EXT_HAS_BINDINGS: BINDINGS_UNKNOWN if is_bound is None else str(int(is_bound))}
         hours = self._context.config.store.retention_hours
         ext[EXT_DEFAULT_RETENTION_MS] = str(int(hours * HOUR_MS))
         connection.reply(command, 0, ext, body=encode_topic_config(topic))
@@ -297,13 +298,14 @@ class TopicHandlers:
         async with self._turn(wanted.keys()):
             configs = await self._all_checked(headers)
             self._check_capacity(command, wanted.keys())
-            cleared = {
-                each.name: await self._check_creation(each.name, each.is_lite, header.force)
+            creations = {
+                each.name: Creation(each.is_lite, header.force)
                 for each, header in zip(configs, headers, strict=True)
             }
-            await change_each(
-                wanted, lambda name: self._put_on_newest(command, wanted[name], cleared[name])
-            )
+            async with self._clearing(creations) as cleared:
+                await change_each(
+                    wanted, lambda name: self._put_on_newest(command, wanted[name], cleared[name])
+                )
 
     @asynccontextmanager
     async def _turn(self, topics: Set[str]) -> AsyncIterator[None]:
@@ -384,7 +386,7 @@ class TopicHandlers:
         return any(
             not context.may(command, RequiredPermission(Kind.GROUP, name, SEE))
             and not is_routed(context.store.rows, topic.topic_id, name)
-            and (context.store.topic(name) or self._owners.possible_owners(name))
+            and (context.store.topic(name) or self._elsewhere.may_exist_elsewhere(name))
             for name in awaited_groups(context, topic.name) - {topic.name}
         )
 

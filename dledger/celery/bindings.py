@@ -200,6 +200,10 @@ class ExchangeBindings:
                         raise PartlyDoneError(unbound, {name: error}) from error
                     raise
             names = await self._broker_names(refresh=True)
+        for name in list(results)[:-1] if change.remove else ():
+            # A worker may have copied a rule back from a broker group that still had it.
+            if not set(change.remove).isdisjoint(await self._request(name, BindingChange()) or ()):
+                await self._request(name, change)
         return None not in results.values()
 
     async def _restore(self, removed: Sequence[BindingRule], before: _RulesByBroker) -> list[str]:
@@ -237,7 +241,7 @@ class ExchangeBindings:
                 change = BindingChange(add=wanted, from_start=True, takes_over=takes_over)
                 await self._request(name, change)
             elif default and (missed := [rule for rule in wanted if rule not in (rules or ())]):
-                await self._request(name, BindingChange(add=missed))
+                await self._request(name, BindingChange(add=missed, from_start=True))
         return found
 
     async def _broker_names(self, *, refresh: bool = False) -> list[str]:

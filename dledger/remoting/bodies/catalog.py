@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from dledger.catalog import Change, Count, MemberState, Outcome, Page, Status, Version
+from dledger.topic_facts import Facts
 
 
 class StatusRequest(Struct, frozen=True):
@@ -28,6 +31,18 @@ class ChangeRequest(StatusRequest, frozen=True):
     """CHANGE_CATALOG."""
 
     change: Change
+
+
+class FactsMessage(StatusRequest, frozen=True):
+    """The request and the response of EXCHANGE_FACTS.
+
+    Attributes:
+        position: Orders the messages of one member.
+        facts: By topic, those that the sender's copy lacks.
+    """
+
+    position: tuple[Count, Count]
+    facts: dict[Annotated[str, Meta(max_length=255, pattern="^[^/]*$")], Facts]
 
 
 class Response(Struct, frozen=True):

@@ -255,7 +255,8 @@ class BindingChange(Struct, frozen=True, kw_only=True, rename="camel", omit_defa
         add, remove: The rules to add and to remove.
         takes_over: Start routing even if the queue's workers read the exchange's topic themselves.
             `add` must then be complete, because messages that match no rule are skipped.
-        from_start: If routing starts, begin at the oldest message instead of the next one.
+        from_start: The rules are copied from other broker groups. If routing starts, begin at the
+            oldest message instead of the next one.
         since: To undo a removal, the `offsets` of its response. `add` then applies from there on.
     """
 

@@ -17,10 +17,10 @@ import msgspec
 from broker import server
 from broker.ack_and_send.forwarder import OutputForwarder
 from broker.ack_and_send.writer import OutputWriter
-from broker.admin import peer_reports
 from broker.append.disk_space import GroupSpace
 from broker.append.task_arrivals import TaskArrivals
 from broker.append.write_gate import WriteGate
+from broker.catalog.own_facts import OwnFacts
 from broker.catalog.take_over import TakeOver
 from broker.consumers import group_filters
 from broker.delays.admission import Delays
@@ -70,7 +70,7 @@ from jepsen_tests.sim.regression_controls import Regression, application_fault, 
 from nameserver import handlers as nameserver_handlers
 from store.log.segment import Segment
 
-_describe_all: Any = peer_reports._describe_all
+_describe: Any = OwnFacts.describe
 _ask_all: Any = TakeOver._ask_all
 _load: Any = Consumption.load
 _visit: Any = sweeper._Pass._visit
@@ -100,9 +100,8 @@ async def _load_without_absent_members(context: Any) -> Consumption:
     return consumption  # type: ignore[no-any-return]
 
 
-async def _describe_without_groups(*arguments: Any) -> dict[str, Any]:
-    found = await _describe_all(*arguments)
-    return {name: msgspec.structs.replace(topic, groups=[]) for name, topic in found.items()}
+def _describe_without_groups(*arguments: Any) -> Any:
+    return msgspec.structs.replace(_describe(*arguments), groups=[])
 
 
 def _visit_for_followers(self: Any, *arguments: Any) -> Any:
@@ -296,8 +295,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     "kept-lost-in-added-broker-group": application_fault(
         "a kept topic waits only for the groups that have used it in its own broker group",
         "add-broker-group offline-members keep-until-consumed",
-        (peer_reports, "_describe_all", _describe_without_groups),
-        (peer_reports, "groups_for_copy", lambda *_: set()),
+        (OwnFacts, "describe", _describe_without_groups),
         (topic_handlers, "groups_for_copy", lambda *_: set()),
     ),
     "lite-peek-voids-keeping": application_fault(

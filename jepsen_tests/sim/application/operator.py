@@ -11,8 +11,8 @@ from functools import partial, singledispatchmethod
 from random import Random
 from typing import Any, Final
 
-from broker.admin import peer_groups
 from broker.backup.point_in_time import OutOfReachError
+from broker.catalog import other_holders
 from cli.errors import CommandError, UsageError
 from cli.operations.extend import extend_topics, join
 from cli.operations.retire import Retirement
@@ -269,8 +269,8 @@ class Operator:
             is_waiting = await self._is_waiting(topic, operation.group)
             if is_waiting and len(self._cluster.running) > 1:
                 # One broker group may have copied the consumer group from another that got the
-                # command later. Their next exchange of reports removes it.
-                await asyncio.sleep(peer_groups.INTERVAL_S + 2 * peer_groups.POLL_S)
+                # command later. That one's next report removes it.
+                await asyncio.sleep(other_holders.RETRY_S + 2 * other_holders.SETTLE_S)
                 is_waiting = await self._is_waiting(topic, operation.group)
             if is_waiting:
                 operation.waiting.append(topic)

@@ -28,7 +28,7 @@ def test_a_release_needs_delete_on_the_group_and_is_audited(tmp_path):
             [line] = [line for line in rights.audit if "allowed: user=ann " in line]
             assert all(word in line for word in ("RELEASE_TOPIC", "shop", "orders"))
             header = QueryTopicConsumersHeader(topic="orders")
-            for code in (Code.ADD_TOPIC_GROUPS, Code.EXCHANGE_TOPIC_GROUPS):
+            for code in (Code.ADD_TOPIC_GROUPS, Code.EXCHANGE_FACTS):
                 with pytest.raises(DLedgerError, match="ann"):
                     ann._loop.run(ann._inner._session.call_leader("broker-a", code, header))
         assert owner.retention().waiting_for("orders") == {"broker-a": ["hidden"]}

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from broker.admin.peer_groups import PeerGroups
 from broker.append.kept_share import DELAYED, FAILED, KeptShare
+from broker.catalog.rounds import Round, Rounds
 from broker.delays import upkeep
 from broker.disk.queue_positions import QueuePositions
 from broker.replicated.command_types import CommandType
@@ -41,6 +41,7 @@ from tests.integration.broker.test_delays import PARKING, send_back
 from tests.integration.broker.test_transactions import end, half, messages
 from tests.support.brokers import TestClient, broker_group, ready_leader
 from tests.support.pop_client import Popper
+from tests.support.rounds import confirm_all
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
@@ -910,8 +911,9 @@ async def test_open_transactions_do_not_keep_a_much_larger_expired_log(running):
 async def test_consumed_messages_that_wait_for_another_broker_group_count_as_kept(
     running, monkeypatch
 ):
-    async def unreachable(_self, _topics):
-        return {"broker-b": StoreError("no response (test)")}
+    async def unreachable(self, **_options):
+        self.latest = Round(silent={"broker-b": "no response (test)"})
+        return self.latest
 
     async with running() as group:
         await group.send("jobs", 100)
@@ -920,8 +922,8 @@ async def test_consumed_messages_that_wait_for_another_broker_group_count_as_kep
         group.leave_free(group.reserves().wanted + 10 * BODY)
         await group.run_retention(1)
         assert not group.context.gate.kept.is_full
-        monkeypatch.setattr(PeerGroups, "_ask_all", unreachable)
-        await group.leader._retention._retention._review.__self__._peers.ask()
+        monkeypatch.setattr(Rounds, "run", unreachable)
+        await confirm_all(group.leader)
         await group.run_retention(1)
         refusal = await group.client.send("jobs", b"refused")
         assert "until every other broker group responds" in refusal.remark

@@ -185,13 +185,15 @@ async def test_a_queue_of_failed_messages_waits_for_its_owner(tmp_path, monkeypa
 async def test_a_queue_stays_while_another_broker_group_may_know_more_groups(tmp_path, monkeypatch):
     monkeypatch.setattr(queue_changes, "QUIET_S", 0)
     async with single_broker(tmp_path) as (broker, client):
-        monkeypatch.setattr(broker._services.peer_groups, "ask", AsyncMock())
+        monkeypatch.setattr(
+            broker._services.other_holders, "_review_holds", AsyncMock(return_value=())
+        )
         await client.create_topic("t", queues=2)
         await client.send("t", b"x", queue_id=1)
         await client.create_topic("t", queues=1)
         await commit(client, "g", 1, queue_id=1)
         for unknown, counts in ({"t"}, (2, 1)), ((), (1, 1)):
-            broker._services.peer_groups.unknown = unknown
+            broker._services.other_holders.held = unknown
             await broker._services.topics.check_queues()
             assert await queue_counts(client) == counts
 

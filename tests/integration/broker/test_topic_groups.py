@@ -197,11 +197,11 @@ async def test_only_unacknowledged_pops_count_toward_a_backlog_limit(tmp_path, l
 
 
 async def test_the_groups_of_other_broker_groups_get_offsets_in_added_queues(tmp_path, monkeypatch):
-    async def remote(*_, here):
+    async def remote(_topic):
         return {"remote"}
 
     async with broker_with(tmp_path) as (broker, client, _):
         await client.send("t", b"x")
-        monkeypatch.setattr("broker.topics.queue_changes.remote_consumer_groups", remote)
+        monkeypatch.setattr(broker._services.other_holders, "groups_elsewhere", remote)
         await client.create_topic("t", queues=9)
         assert broker.store.consumer_offset("remote", "t", 8) == 0

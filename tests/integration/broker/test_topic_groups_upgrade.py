@@ -2,12 +2,12 @@
 
 import asyncio
 import contextlib
-from unittest.mock import AsyncMock, create_autospec
+from unittest.mock import create_autospec
 
 import pytest
 
 from broker.admin.deletion_guard import DeletionGuard
-from broker.admin.peer_reports import build_report
+from broker.catalog.rounds import Round
 from broker.pull.latest_offset import first_seen_ms
 from broker.replicated import commands, topic_groups
 from broker.replicated.feature_levels import NEWEST
@@ -22,8 +22,7 @@ from dledger.findings import Finding, Kind
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.config_tables import decode_group_config, encode_group_config
 from dledger.remoting.bodies.migration import decode_body, encode_body
-from dledger.remoting.bodies.pop import BindingChange
-from dledger.remoting.bodies.topic_groups import TopicGroups, TopicQuery, TopicReport
+from dledger.topic_facts import Facts, Settings
 from store.state.write_batch import ConsumerOffset
 from tests.support.brokers import TestClient, broker_group, ready_leader
 from tests.support.waiting import until
@@ -78,7 +77,7 @@ async def deletable(leader, task_queues):
     """Return the offset below which retention may delete the messages of the topic."""
     services, queue = leader._services, (leader.store.topic("t").topic_id, 0)
     guard = DeletionGuard(
-        services.context, task_queues, services.peer_groups, services.lite_sweeper
+        services.context, task_queues, services.other_holders, services.lite_sweeper
     )
     minimums = await guard.review([(queue, leader.store.queue_bounds(*queue)[1])], lambda _: 0)
     return dict(minimums).get(queue, 0)
@@ -186,17 +185,23 @@ async def test_an_unreported_subscription_counts_until_a_snapshot_deletes_its_gr
         assert consumption.groups_of("u") == {"not-created-yet"}
 
 
-async def test_another_broker_group_releases_only_what_its_report_states(tmp_path):
-    async with running(tmp_path, NEWEST) as (leader, client):
-        context, peers = leader._services.context, leader._services.peer_groups
-        await client.call(RequestCode.RELEASE_TOPIC, {"topic": "t", "group": "released"})
-        await client.call(RequestCode.DELETE_SUBSCRIPTION_GROUP, {"groupName": "deleted"})
-        listed = TopicGroups(True, ["deleted", "omitted", "released"])
-        earlier = TopicReport({"t": listed}, frozenset("t"))
-        later = await build_report(context, TopicQuery("broker-b", ["t"]), peers.creations)
-        for report in earlier, later:
-            await peers._store("broker-b", report, ["t"])
-        assert awaited_groups(context, "t") == {"omitted"}
+KEPT = Settings(name="t", attributes={"keep.until.consumed": "true"})
+
+
+async def adopt(leader, facts, **complete):
+    """Adopt what broker-b states about the topic."""
+    holders = leader._services.other_holders
+    await holders.view.store("broker-b", {"t": facts, "": Facts(is_complete=True, **complete)})
+    await holders.adoption.adopt("t", Round(responded={"broker-b"}))
+
+
+@pytest.mark.parametrize(("generation", "left"), [(0, {"staying"}), (7, {"omitted", "staying"})])
+async def test_a_restored_broker_group_releases_nothing(tmp_path, generation, left):
+    async with running(tmp_path, NEWEST) as (leader, _):
+        await adopt(leader, Facts(topic_id=1, settings=KEPT, groups=["omitted", "staying"]))
+        later = Facts(topic_id=1, settings=KEPT, groups=["staying"], generation=generation)
+        await adopt(leader, later, generation=generation)
+        assert awaited_groups(leader._services.context, "t") == left
 
 
 async def test_a_queue_with_messages_is_removed_only_after_the_raise(
@@ -224,9 +229,7 @@ async def test_offline_groups_get_offsets_in_new_queues_before_the_raise(tmp_pat
         await client.call(
             RequestCode.UNREGISTER_CLIENT, {"clientID": "member", "consumerGroup": "g"}
         )
-        query, services = TopicQuery("broker-b", ["u"]), leader._services
-        report = await build_report(services.context, query, services.peer_groups.creations)
-        assert report.subscribers == {"u": ["g"]}
+        assert (await leader._services.other_holders._rounds.own.unreported())["u"].groups == ["g"]
         await client.send("u", b"creates the topic")
         assert leader.store.consumer_offset("g", "u", 0) == 0
 
@@ -256,21 +259,15 @@ async def test_a_group_from_a_lost_broker_group_is_awaited(tmp_path, older_relea
         assert list(topic_groups.groups_of(leader.store.rows, "t")) == ["remote"]
 
 
-@pytest.mark.parametrize(
-    "report",
-    [
-        TopicReport({"t": TopicGroups(True, ["remote"])}, frozenset("t")),
-        TopicReport({}, frozenset(), subscribers={"t": ["remote"]}),
-    ],
-)
-async def test_reported_groups_are_stored_only_after_the_raise(tmp_path, older_release, report):
+async def test_reported_groups_are_stored_only_after_the_raise(tmp_path, older_release):
+    facts = Facts(topic_id=1, settings=KEPT, groups=["remote"])
     async with running(tmp_path, older_release) as (leader, client):
-        await leader._services.peer_groups._store("broker-b", report, ["t"])
+        await adopt(leader, facts)
         assert leader.store.consumer_offset("remote", "t", 0) is None
         refused = await client.call(RequestCode.ADOPT_TOPIC_GROUPS, {}, encode_body("broker-b"))
         assert "requires feature level 4" in refused.remark
         await leader.raft.submit(commands.encode_raise_level(NEWEST))
-        await leader._services.peer_groups._store("broker-b", report, ["t"])
+        await adopt(leader, facts)
         assert list(topic_groups.groups_of(leader.store.rows, "t")) == ["remote"]
         assert leader.store.consumer_offset("remote", "t", 0) == 0
 
@@ -299,12 +296,11 @@ async def test_an_older_report_leaves_the_start_of_a_new_queue_to_its_binding(
 ):
     async with running(tmp_path, older_release) as (leader, _):
         await leader.raft.submit(commands.encode_raise_level(NEWEST))
-        peers, queues = leader._services.peer_groups, ["new", "other"]
-        report = TopicReport(
-            {"t": TopicGroups(True, queues, {}, dict.fromkeys(queues))}, frozenset("t")
-        )
-        monkeypatch.setattr(peers, "_ask_all", AsyncMock(return_value={"broker-b": report}))
-        await peers.peer_bindings("t", "new", BindingChange())
+        queues = ["new", "other"]
+        facts = Facts(topic_id=1, settings=KEPT, groups=queues, bindings={"new": None})
+        async with leader._services.other_holders._rounds.binding("t", "new"):
+            await adopt(leader, facts)
         assert [leader.store.consumer_offset(each, "t", 0) for each in queues] == [None, 0]
-        await peers.ask()  # the binding has failed
+        monkeypatch.setattr("broker.catalog.rounds.BINDING_S", 0)  # the binding has failed
+        await adopt(leader, facts)
         assert leader.store.consumer_offset("new", "t", 0) == 0

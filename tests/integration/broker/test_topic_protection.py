@@ -15,6 +15,7 @@ from dledger.codes import Refusal, RequestCode
 from dledger.errors import BrokerResponseError, DLedgerError, TopicNotFoundError
 from dledger.testing import LocalCluster
 from tests.support.brokers import single_broker
+from tests.support.rounds import confirm_in
 from tests.support.waiting import wait_until
 
 NUMBERS = itertools.count()
@@ -217,7 +218,7 @@ def test_other_broker_groups_adopt_the_protection(cluster, admin):
     admin.create_topic("half")
     admin.create_topic("half", protected=True, broker_names=["broker-a"])
     host = cluster._hosts["broker-b-0"]
-    host._loop.run(host._broker._services.peer_groups.ask())
+    confirm_in(host)
     wait_until(lambda: admin.topic("half")["broker-b"].attributes == {"protected": "true"})
 
 

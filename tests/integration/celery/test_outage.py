@@ -17,12 +17,12 @@ from dledger import Admin, Message, MessageQueue, Producer
 from dledger.celery.bindings import ExchangeBindings
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.client.cluster.session import ClientSession
-from dledger.codes import RequestCode
 from dledger.errors import FlowControlError
 from dledger.remoting.bodies.pop import BindingChange
 from dledger.testing import LocalCluster
 from tests.integration.celery.test_worker import waiting
 from tests.integration.cli.test_broker_groups import QUICKLY
+from tests.support.rounds import as_earlier_release, confirm_in
 from tests.support.waiting import wait_until
 
 
@@ -60,7 +60,6 @@ def test_only_a_binding_that_a_broker_group_would_miss_is_refused_while_it_is_do
         cluster.create_topic("events%exchange", groups=holders)
         bind("user.*", "team.*")
         host = cluster._hosts["broker-a-0"]
-        host._loop.run(host._broker._services.peer_groups.ask())
         cluster.stop("broker-b-0")
         wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
         bind("user.*")
@@ -87,8 +86,6 @@ def test_tasks_that_are_published_before_a_worker_binds_again_reach_its_queue():
         cluster.create_topic("events%exchange", groups=["broker-b"])
         with Connection(url) as connection:
             queue(connection).declare()
-        host = cluster._hosts["broker-a-0"]
-        host._loop.run(host._broker._services.peer_groups.ask())
         cluster.stop("broker-b-0")
         wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
         CLUSTER_CLIENTS.close()
@@ -133,12 +130,12 @@ def test_the_tasks_of_an_exchange_that_was_created_in_an_outage_reach_their_queu
                 cluster.restart()
                 cluster.wait_until_serving()
             if ending == "returns after days":
-                host._loop.run(host._broker._services.peer_groups.ask())
+                confirm_in(host)
                 cluster.advance(days=4)
                 cluster.advance(hours=1)
                 assert drain("new") == set()
             elif ending == "is forgotten":
-                host._loop.run(host._broker._services.peer_groups.ask())
+                confirm_in(host)
                 rules = [binding(exchange, "user.*"), binding(exchange, "team.*")]
                 Queue("mail", rules)(connection.default_channel).declare()
             assert drain("mail", 2, declares=ending == "returns") == {"user.new", "team.new"}
@@ -149,19 +146,14 @@ def test_a_new_binding_is_refused_while_a_broker_group_of_an_earlier_release_is_
         with Connection(f"dledger://{cluster.nameserver}") as connection:
             Queue("mail", Exchange("events", type="topic"), key)(connection).declare()
 
-    async def call_earlier_release(others, name, code, *arguments, **options):
-        if code is RequestCode.EXCHANGE_TOPIC_GROUPS:
-            raise other_groups.OlderVersionError("it runs an older version")
-        return await call(others, name, code, *arguments, **options)
-
-    other_groups = import_module("dledger.testing.server_loader.broker.other_groups")
-    call = other_groups.OtherGroups.call
-    monkeypatch.setattr(other_groups.OtherGroups, "call", call_earlier_release)
+    as_earlier_release(
+        monkeypatch, import_module("dledger.testing.server_loader.broker.other_groups")
+    )
     with LocalCluster(replicas=1, groups=2) as cluster:
         cluster.create_topic("events%exchange")
         bind("user.*")
         host = cluster._hosts["broker-a-0"]
-        host._loop.run(host._broker._services.peer_groups.ask())
+        confirm_in(host)
         cluster.stop("broker-b-0")
         with Admin(nameserver=cluster.nameserver) as admin:
             wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
@@ -289,13 +281,13 @@ def test_a_running_consumer_restores_its_exchange(monkeypatch, caplog, is_forgot
         host = cluster._hosts["broker-b-0" if is_forgotten else "broker-a-0"]
         store = host._broker.store
         if is_forgotten:
-            host._loop.run(host._broker._services.peer_groups.ask())
+            confirm_in(host)
             cluster.stop("broker-a-0")
             wait_until(lambda: "broker-a" not in admin.cluster().brokers)
             client = kombu.default_channel.cluster_client
             assert not client.run(client.queues.is_gone("events%exchange"))
             run(["broker-group", "forget", "broker-a", "--nameserver", cluster.nameserver])
-            host._loop.run(host._broker._services.peer_groups.ask())
+            confirm_in(host)
         else:
             admin.delete_topic("events%exchange")
         topic = wait_until(lambda: store.topic("events%exchange"))
@@ -324,29 +316,12 @@ def test_repeated_declarations_do_not_extend_the_pause_of_a_late_binding():
         assert wait_until(declare) == {"task"}
 
 
-def test_a_new_leader_does_not_trust_the_bindings_that_it_heard_of_as_a_follower():
-    with LocalCluster(replicas=1, groups=2) as cluster:
-        cluster.create_topic("events%exchange", groups=["broker-a"])
-        with Connection(f"dledger://{cluster.nameserver}") as connection:
-            Queue("mail", Exchange("events", type="topic"), "#")(connection).declare()
-        host = cluster._hosts["broker-b-0"]
-        peers = host._broker._services.peer_groups
-        host._loop.run(peers.ask())
-        cluster.stop("broker-a-0")
-        question = "events%exchange", "mail", BindingChange()
-        assert host._loop.run(peers.peer_bindings(*question))["broker-a"].rules
-        peers._terms["broker-a"] = 0  # as a follower records it
-        assert host._loop.run(peers.peer_bindings(*question))["broker-a"] == (None, True)
-
-
 @pytest.mark.parametrize(
     ("groups", "deletes"),
     [(["broker-a", "broker-b"], False), (["broker-b"], False), (["broker-b"], True)],
 )
-def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatch, groups, deletes):
+def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(groups, deletes):
     kept, removed = (Queue("mail", Exchange("shop", "topic"), key) for key in ("order", "refund"))
-    peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
-    monkeypatch.setattr(peer_groups, "INTERVAL_S", 3600)
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
@@ -356,7 +331,7 @@ def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatc
             kept(connection).declare()
             removed(connection).declare()
             host = cluster._hosts["broker-a-0"]
-            host._loop.run(host._broker._services.peer_groups.ask())
+            confirm_in(host)
             if deletes:
                 removed(connection).delete()
             else:
@@ -371,11 +346,9 @@ def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatc
             removed(connection).declare()
 
 
-def test_a_restarted_leader_still_doubts_a_removed_binding_that_it_has_adopted(monkeypatch):
+def test_a_restarted_leader_still_doubts_a_removed_binding_that_it_has_adopted():
     shop = Exchange("shop", "topic")
     kept, removed = (Queue("mail", shop, key) for key in ("order", "refund"))
-    peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
-    monkeypatch.setattr(peer_groups, "INTERVAL_S", 3600)
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
@@ -385,14 +358,14 @@ def test_a_restarted_leader_still_doubts_a_removed_binding_that_it_has_adopted(m
         with Connection(url) as connection:
             kept(connection).declare()
             removed(connection).declare()
-            host._loop.run(host._broker._services.peer_groups.ask())
+            confirm_in(host)
             removed(connection).unbind_from(shop, "refund")
         cluster.stop("broker-b-0")
         wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
         CLUSTER_CLIENTS.close()
         with Connection(url) as connection:
             kept(connection).declare()
-        host._loop.run(host._broker._services.peer_groups.ask())
+        confirm_in(host)
         cluster.stop("broker-a-0")
         cluster.restart("broker-a-0")
         wait_until(lambda: "broker-a" in admin.cluster().brokers, "it has registered")
@@ -428,7 +401,7 @@ def test_an_unbind_that_one_broker_group_refuses_leaves_no_other_without_the_rul
         return await request(self, name, change)
 
     with LocalCluster(replicas=1, groups=2) as cluster:
-        url, host = f"dledger://{cluster.nameserver}", cluster._hosts["broker-b-0"]
+        url = f"dledger://{cluster.nameserver}"
         cluster.create_topic("shop%exchange")
         with Connection(url) as connection, monkeypatch.context() as patch:
             queue(connection).declare()
@@ -442,9 +415,6 @@ def test_an_unbind_that_one_broker_group_refuses_leaves_no_other_without_the_rul
                 wait_until(lambda: admin.committed("mail", source) == 2)
             routed = [each.body for each in iter(take, None)]
             assert routed == [b"order", b"refund"][: 1 + is_undone]
-        peers = host._broker._services.peer_groups
-        host._loop.run(peers.ask())
-        peers.owners._bindings.clear()  # announcements last for ten seconds
         cluster.stop("broker-a-0")
         with Admin(nameserver=cluster.nameserver) as admin:
             wait_until(lambda: "broker-a" not in admin.cluster().brokers, "it has unregistered")
@@ -452,6 +422,30 @@ def test_an_unbind_that_one_broker_group_refuses_leaves_no_other_without_the_rul
         refusal = pytest.raises(Exception, match="cannot change while broker group broker-a")
         with Connection(url) as connection, contextlib.nullcontext() if is_undone else refusal:
             queue(connection).declare()
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["during", "after"])
+def test_a_copy_of_the_rules_does_not_undo_an_unbind(monkeypatch, is_late):
+    queue = Queue("mail", Exchange("shop", "topic"), "refund")
+    request = ExchangeBindings._request
+
+    async def copying(self, name, change):
+        if name != "broker-b" or not change.remove:
+            return await request(self, name, change)
+        if is_late:
+            await request(self, name, change)
+        await request(self, "broker-a", BindingChange(add=change.remove, from_start=True))
+        assert bool(await request(self, "broker-a", BindingChange())) != is_late
+        return await request(self, name, change)
+
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        cluster.create_topic("shop%exchange")
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            queue(connection).declare()
+            monkeypatch.setattr(ExchangeBindings, "_request", copying)
+            queue(connection).unbind_from(queue.exchange, "refund")
+        for store in (host._broker.store for host in cluster._hosts.values()):
+            assert not bindings.has_bindings(store.rows, store.topic("shop%exchange").topic_id)
 
 
 def test_a_queue_is_only_emptied_while_a_broker_group_may_know_of_bindings_to_its_topic():
@@ -477,9 +471,9 @@ def test_a_queue_is_only_emptied_even_if_the_nameserver_has_forgotten_the_outage
     with LocalCluster(replicas=1, groups=2) as cluster:
         cluster.create_topic("orders")
         host = cluster._hosts["broker-b-0"]
-        host._loop.run(host._broker._services.peer_groups.ask())
+        confirm_in(host)
         cluster.stop("broker-a-0")
-        host._loop.run(host._broker._services.peer_groups.ask())
+        confirm_in(host)
         monkeypatch.setattr(ClientSession, "missing_groups", no_groups)
         with (
             Connection(f"dledger://{cluster.nameserver}") as connection,

@@ -34,6 +34,7 @@ from dledger.remoting.nameserver_headers import DeleteKvConfigHeader
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator
 from tests.support.grpc_clients import connected
+from tests.support.rounds import confirm_in
 from tests.support.stored import bodies_in
 from tests.support.waiting import wait_until
 
@@ -58,7 +59,7 @@ def forgotten(operator):
     stop(operator, "broker-a")
     output = operator.run("broker-group forget broker-a")
     host = operator.cluster._hosts["broker-b-0"]
-    host._loop.run(host._broker._services.peer_groups.ask())
+    confirm_in(host)
     yield output
     operator.cluster.restart()
     operator.cluster.wait_until_serving()
@@ -287,7 +288,7 @@ def test_it_is_fenced_before_it_lists_its_peers(two):
     services = host._broker._services
     host._loop.run(services.registrar.stop(5))
     delete_at_nameserver(two, BROKER_GROUPS_NAMESPACE)
-    host._loop.run(services.peer_groups.ask())
+    host._loop.run(services.other_groups.names())
     assert services.context.fence.is_fenced
 
 

@@ -9,6 +9,7 @@ from dledger.client.cluster.binding_requests import change_bindings
 from dledger.remoting.bodies.pop import BindingChange
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator
+from tests.support.rounds import confirm_in
 from tests.support.stored import bodies_in
 from tests.support.waiting import wait_until
 
@@ -127,6 +128,6 @@ def test_a_new_copy_of_an_exchange_does_not_wait_for_an_unbound_queue(three, is_
     else:
         three.run("broker-group add broker-c")
     host = three.cluster._hosts["broker-b-0" if is_deleted else "broker-c-0"]
-    host._loop.run(host._broker._services.peer_groups.ask())
+    confirm_in(host)
     assert [*topic_groups.groups_of(host._broker.store.rows, TOPIC)] == ["mail"]
     assert is_deleted or three.metadata("broker-b").consumers[TOPIC] == ["mail"]  # for `retire`

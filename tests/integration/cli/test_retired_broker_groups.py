@@ -19,16 +19,17 @@ from dledger.remoting.headers import ConsumerSendBackHeader, SendMessageHeaderV2
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator, queue_b
 from tests.support.foreign_client import call_as
+from tests.support.rounds import confirm_in
 from tests.support.waiting import wait_until
 
-peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
+other_holders = import_module("dledger.testing.server_loader.broker.catalog.other_holders")
 
 
 @pytest.fixture
 def two(monkeypatch, capfd):
-    """Provide two broker groups that exchange their reports only on request."""
+    """Provide two broker groups that adopt each other's facts only on request."""
     monkeypatch.setattr("cli.operations.retire.POLL_S", 0.02)
-    monkeypatch.setattr(peer_groups, "POLL_S", 3600)
+    monkeypatch.setattr(other_holders, "SETTLE_S", 3600)
     with LocalCluster(1, 2) as cluster:
         cluster.create_topic("t", queue_count=1)
         yield Operator(cluster, capfd)
@@ -36,7 +37,8 @@ def two(monkeypatch, capfd):
 
 def exchange(two, name):
     host = two.cluster._hosts[f"{name}-0"]
-    return host._loop.run(host._broker._services.peer_groups.ask())
+    confirm_in(host)
+    return host._broker._services.other_holders.view
 
 
 def request(two, code, header, body=b""):
@@ -114,7 +116,7 @@ def test_its_readers_reach_a_broker_group_that_is_added_right_after_forget(two, 
     two.run("broker-group forget broker-b")
     name = two.cluster.add_group(1)
     for _ in range(2):
-        assert "audit" in exchange(two, name).groups[topic]
+        assert "audit" in exchange(two, name).groups(topic)
 
 
 def test_every_other_broker_group_takes_over_the_readers_of_its_dead_letters(two):
@@ -134,11 +136,12 @@ def test_inherited_readers_are_reported_until_they_are_released(two):
         exchange(two, name)
     two.cluster.stop("broker-b-0")
     two.run("broker-group forget broker-b")
+    exchange(two, names[1])
     for name in names * 2:
-        assert "audit" in exchange(two, name).groups["%DLQ%g"]
+        assert "audit" in exchange(two, name).groups("%DLQ%g")
     two.call(lambda admin: admin.retention().release("%DLQ%g", "audit"))
     for name in names:
-        assert not exchange(two, name).groups["%DLQ%g"]
+        assert not exchange(two, name).groups("%DLQ%g")
 
 
 def subscribe_only_in_broker_b(two, topic):
@@ -170,25 +173,28 @@ def test_the_subscribers_of_topics_that_do_not_exist_are_taken_over(two):
 def test_a_topic_waits_for_a_subscriber_from_a_broker_group_that_lacks_it(two, topic):
     two.run(f"topic create {topic} --keep-until-consumed --broker-group broker-a")
     subscribe_only_in_broker_b(two, topic)
-    assert "audit" in exchange(two, "broker-a").groups[topic]
+    assert "audit" in exchange(two, "broker-a").groups(topic)
     assert "audit" in two.call(lambda admin: admin.retention().waiting_for(topic))["broker-a"]
 
 
-@pytest.mark.parametrize("may_be_restored", [False, True])
-def test_an_omitted_reader_is_released_only_by_the_process_that_listed_it(two, may_be_restored):
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_an_omitted_reader_is_released_only_by_the_generation_that_listed_it(
+    two, monkeypatch, is_restored
+):
     two.run("topic update t --keep-until-consumed")
     subscribe_only_in_broker_b(two, "t")
     exchange(two, "broker-a")
     assert not request(two, RequestCode.RELEASE_TOPIC, ReleaseTopicHeader(topic="t", group="audit"))
-    if may_be_restored:
-        two.cluster.stop("broker-b-0")
-        two.cluster.restart("broker-b-0")
-        two.cluster.wait_until_serving()
-    wait_until(lambda: not exchange(two, "broker-a").silent)
-    exchange(two, "broker-a")
+    two.cluster.stop("broker-b-0")
+    if is_restored:
+        peers = import_module("dledger.testing.server_loader.broker.catalog.peers").Peers
+        monkeypatch.setattr(peers, "generation", lambda it: int(it.status().name == "broker-b"))
+    two.cluster.restart("broker-b-0")
+    two.cluster.wait_until_serving()
+    wait_until(lambda: not confirm_in(two.cluster._hosts["broker-a-0"]))
     found = two.call(lambda admin: admin.retention().waiting_for("t"))
-    assert ("audit" in found["broker-a"]) == may_be_restored
-    assert ("audit" in exchange(two, "broker-b").groups["t"]) == may_be_restored
+    assert ("audit" in found["broker-a"]) == is_restored
+    assert ("audit" in exchange(two, "broker-b").groups("t")) == is_restored
 
 
 def test_a_nameserver_drops_the_retirement_of_a_broker_group_without_the_mark(two):

@@ -201,7 +201,6 @@ async def test_entries_are_synced_on_a_majority_with_asynchronous_flushes(tmp_pa
 @pytest.mark.parametrize("count", [2, 10, pytest.param(50, marks=pytest.mark.slow)])
 async def test_an_idle_member_sends_one_request_per_wait(tmp_path, monkeypatch, count):
     names, counts = [f"broker-{n:02}" for n in range(count)], Counter[int]()
-    monkeypatch.setattr("broker.admin.peer_groups.PeerGroups.run", lambda _: asyncio.sleep(0))
     async with broker_groups(tmp_path, *names) as groups:
         await groups.owner()
         await asyncio.sleep(2)
@@ -215,7 +214,7 @@ async def test_an_idle_member_sends_one_request_per_wait(tmp_path, monkeypatch, 
         before = [await groups.status(name) for name in names]
         await asyncio.sleep(2 * FETCH_WAIT_S)
         assert count - 1 <= counts[Code.FETCH_CATALOG] <= 2 * (count - 1)
-        assert counts[Code.CATALOG_STATUS] == 0
+        assert counts[Code.CATALOG_STATUS] == counts[Code.EXCHANGE_FACTS] == 0
         assert counts[Code.GET_BROKER_CLUSTER_INFO] <= 6, "only the owner reads the lists"
         assert [await groups.status(name) for name in names] == before
 
@@ -445,7 +444,6 @@ async def test_a_change_that_the_owner_has_not_confirmed_has_an_unknown_outcome(
 
 async def test_a_waiting_fetch_does_not_make_its_connection_look_dead(tmp_path, monkeypatch):
     """Outputs and lookups of ids share the connection, and would fail with it."""
-    monkeypatch.setattr("broker.admin.peer_groups.PeerGroups.run", lambda _: asyncio.sleep(0))
     async with broker_groups(tmp_path, A, B) as groups:
         await groups.owner()
         await asyncio.sleep(10)

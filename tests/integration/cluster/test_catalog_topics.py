@@ -1,23 +1,33 @@
 """The topics in the catalog, with real brokers on virtual time."""
 
 import asyncio
+from collections import Counter
 
 import pytest
 from msgspec.msgpack import encode
 
+from broker import other_groups
+from broker.replicated import topic_groups
 from broker.replicated.catalog_table import read_row
 from broker.replicated.catalog_topics import holders_of, key_of, reported
+from broker.replicated.commands import encode_entry
 from dledger.catalog import Change, Outcome
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
+from dledger.model import TopicConfig
+from dledger.remoting.admin_headers import topic_header
+from dledger.remoting.client import RemotingClient
+from dledger.remoting.headers import to_ext
 from dledger.topic_facts import Facts
 from tests.support.broker_groups import broker_groups
 from tests.support.brokers import TestClient
+from tests.support.rounds import as_earlier_release
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
 A, B, C = [f"broker-{letter}" for letter in "abc"]
+KEPT = "+keep.until.consumed=true"
 
 
 async def ask(groups, name, request):
@@ -28,8 +38,11 @@ async def ask(groups, name, request):
         await client.close()
 
 
-async def create(groups, name, topic):
-    await ask(groups, name, lambda client: client.create_topic(topic, 1))
+async def create(groups, name, topic, attributes=""):
+    config = TopicConfig(name=topic, read_queue_count=1, write_queue_count=1)
+    header = to_ext(topic_header(config, attributes))
+    response = await ask(groups, name, lambda it: it.call(Code.UPDATE_AND_CREATE_TOPIC, header))
+    assert response.code == 0, response.remark
 
 
 async def delete(groups, name, topic):
@@ -114,3 +127,147 @@ async def test_the_owner_refuses_an_unreadable_row_and_that_of_another_member(tm
         with pytest.raises(DLedgerError, match="the row"):
             await (await groups.catalog(B)).change(Change({key: value}))
         assert read_row((await groups.leader(A)).store.rows, key).value is None
+
+
+# --- decisions --------------------------------------------------------------------------------
+
+
+async def fill(groups, name, topic, attributes=KEPT):
+    """Create a topic with one message, which its only consumer group there has consumed."""
+    await create(groups, name, topic, attributes)
+    assert (await ask(groups, name, lambda it: it.send(topic, b"x", queue_id=0))).code == 0
+    await commit(groups, name, topic, "quick", 1)
+
+
+async def may_delete(groups, name, topic):
+    leader = await groups.leader(name)
+    queue = leader.store.topic(topic).topic_id, 0
+    return bool(await leader._retention._retention._review([(queue, 1)], lambda _: 0))
+
+
+async def restart(groups, name):
+    await groups.stop(name)
+    await groups.start(name)
+    await groups.leader(name)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("silent", [A, B], ids=["owner", "member"])
+async def test_a_silent_member_stops_only_the_topics_that_it_has(tmp_path, silent, restarts):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        await groups.owner()
+        for topic, attributes in (("kept", KEPT), ("plain", "")):
+            await create(groups, silent, f"shared-{topic}", attributes)
+            await fill(groups, C, f"shared-{topic}", attributes)
+            await fill(groups, C, f"own-{topic}", attributes)
+        await create(groups, silent, "theirs")
+        await asyncio.sleep(15)
+        await groups.stop(silent)
+        if restarts:
+            await restart(groups, C)
+        await asyncio.sleep(600)
+
+        assert await may_delete(groups, C, "own-kept")
+        assert await may_delete(groups, C, "own-plain")
+        assert not await may_delete(groups, C, "shared-kept")
+        # After a restart, only the owner can say whether it has been marked as kept meanwhile.
+        assert await may_delete(groups, C, "shared-plain") == (silent != A or not restarts)
+        await create(groups, C, "new")
+        with pytest.raises(AssertionError, match=f"{silent} may have it"):
+            await create(groups, C, "theirs")
+
+        await groups.start(silent)
+        await until(lambda: may_delete(groups, C, "shared-kept"))
+
+
+async def test_a_holder_from_the_owners_outage_is_awaited_after_a_restart(tmp_path):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        await groups.owner()
+        await fill(groups, C, "t")
+        await asyncio.sleep(15)
+        await groups.stop(A)
+        await create(groups, B, "t")
+        await groups.stop(B)
+        await restart(groups, C)
+        assert not await may_delete(groups, C, "t")
+
+
+async def test_a_topic_from_an_outdated_copy_waits_for_every_silent_member(tmp_path):
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        await asyncio.sleep(15)
+        await groups.stop(B)
+        await create(groups, A, "t", KEPT)
+        await commit(groups, A, "t", "slow")
+        await groups.stop(A)
+        await groups.start(B)
+        await fill(groups, B, "t")
+        assert not await may_delete(groups, B, "t")
+
+
+@pytest.mark.parametrize("stays", [True, False], ids=["asked", "told"])
+async def test_a_subscription_in_a_member_without_the_topic_needs_no_owner(tmp_path, stays):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        await groups.owner()
+        await fill(groups, C, "t")
+        await asyncio.sleep(15)
+        await groups.stop(A)
+        assert await may_delete(groups, C, "t")
+        subscription = topic_groups.ChangeTopicGroups([("t", "slow")])
+        await (await groups.leader(B)).raft.submit(encode_entry(subscription))
+        if not stays:
+            await asyncio.sleep(30)
+            await groups.stop(B)
+        assert not await may_delete(groups, C, "t")
+        assert (await groups.leader(C)).store.consumer_offset("slow", "t", 0) == 0
+
+
+async def test_a_release_elsewhere_arrives_without_a_pass_of_retention(tmp_path):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        await groups.owner()
+        await fill(groups, C, "t")
+        await create(groups, B, "t")
+        await commit(groups, B, "t", "slow")
+        rows = (await groups.leader(C)).store.rows
+        await until(lambda: "slow" in topic_groups.groups_of(rows, "t"))
+        header = {"topic": "t", "group": "slow"}
+        await ask(groups, B, lambda it: it.call(Code.RELEASE_TOPIC, header))
+        await until(lambda: "slow" not in topic_groups.groups_of(rows, "t"))
+
+
+async def test_kept_messages_stay_until_every_member_is_upgraded(tmp_path, monkeypatch):
+    with monkeypatch.context() as earlier:
+        as_earlier_release(earlier, other_groups)
+        async with broker_groups(tmp_path, A, B) as groups:
+            await asyncio.sleep(15)
+            await create(groups, A, "marked-there", KEPT)
+            for topic, attributes in (("kept", KEPT), ("plain", ""), ("marked-there", "")):
+                await fill(groups, B, topic, attributes)
+            assert await may_delete(groups, B, "plain")
+            assert not await may_delete(groups, B, "marked-there")
+            assert not await may_delete(groups, B, "kept")
+            await asyncio.sleep(40)
+            failing = (await groups.leader(B))._services.context.tasks.health.failing()
+            assert f"{A} is upgraded" in failing["exchange-topic-groups"]
+
+            earlier.undo()
+            await groups.owner()
+            assert await may_delete(groups, B, "kept")
+
+
+async def test_idle_members_with_topics_only_wait_for_the_owner(tmp_path, monkeypatch):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        await groups.owner()
+        for name in (A, B, C):
+            await fill(groups, name, "t")
+        await asyncio.sleep(30)
+        request, counts = RemotingClient.request, Counter()
+
+        def counted(client, address, code, *others, **options):
+            counts[code] += 1
+            return request(client, address, code, *others, **options)
+
+        monkeypatch.setattr(RemotingClient, "request", counted)
+        await asyncio.sleep(120)
+        assert counts[Code.FETCH_CATALOG]
+        assert counts[Code.EXCHANGE_FACTS] == counts[Code.CHANGE_CATALOG] == 0

@@ -46,6 +46,7 @@ from dledger.remoting.admin_headers import topic_header
 from dledger.remoting.headers import SendMessageHeaderV2, to_ext
 from dledger.testing import LocalCluster, server_loader
 from tests.support.foreign_client import call_as
+from tests.support.rounds import confirm_all
 from tests.support.stored import bodies_in
 from tests.support.waiting import until, wait_until
 
@@ -174,7 +175,7 @@ def test_a_retention_is_not_adopted_again_while_it_is_being_removed(scene):
     scene.create("reset", ("broker-a", "broker-b"), retention_s=30 * 86_400)
     for name in ("broker-a", "broker-b"):
         scene.admin.retention().set("reset", retention_s=0, broker_names=[name])
-        scene.on_loop(name, lambda broker: broker._services.peer_groups.ask())
+        scene.on_loop(name, confirm_all)
     assert [each.attributes for each in scene.admin.topic("reset").values()] == [{}, {}]
 
 
@@ -188,7 +189,7 @@ def test_a_raised_dead_letter_limit_reaches_a_broker_group_without_dead_letters(
     wait_until(lambda: scene.broker().store.topic(bare.name), "broker-a has the topic")
     wait_until(lambda: scene.admin.topic(bare.name), "the nameserver has the topic")
     scene.admin.retention().set(bare.name, backlog_messages_max=1_000_000, backlog_bytes_max=1000)
-    scene.on_loop("broker-b", lambda broker: broker._services.peer_groups.ask())
+    scene.on_loop("broker-b", confirm_all)
     wait_until(
         lambda: (topic := scene.broker("broker-b").store.topic(bare.name)) and topic.attributes
     )
@@ -1308,12 +1309,9 @@ def test_a_broker_group_that_is_too_old_to_report_counts_as_silent(scene, monkey
     async def too_old(*_arguments, **_more):
         raise others.OlderVersionError("an older version (test)")
 
-    async def held(broker):
-        peers = broker._services.peer_groups
-        peers._kept, peers._absent = None, {}  # as after a start
-        return (await peers.ask()).unknown
-
     scene.create("held", keep_until_consumed=True)
     scene.cluster.create_topic("unmarked", queue_count=1, groups=["broker-a"])
+    view = sys.modules[f"{server_loader.__name__}.broker.catalog.view"]
+    monkeypatch.setattr(view.TopicView, "is_known", lambda *_: False)  # it has never reported
     monkeypatch.setattr(others.OtherGroups, "call", too_old)
-    assert {"held", "unmarked"} & scene.on_loop("broker-a", held) == {"held", "unmarked"}
+    assert {"held", "unmarked"} & scene.on_loop("broker-a", confirm_all) == {"held", "unmarked"}

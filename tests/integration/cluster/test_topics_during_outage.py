@@ -22,15 +22,15 @@ from dledger.codes import RequestCode
 from dledger.errors import DLedgerError
 from dledger.testing import AsyncLocalCluster, LocalCluster
 from nameserver.kv_store import KeyValueTable
+from tests.support.rounds import as_earlier_release, confirm_in
 from tests.support.waiting import wait_until
 
 PARENT = {"attributes": {"message.type": "LITE"}, "read_queue_count": 1, "write_queue_count": 1}
-peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
 
 
 def exchange(cluster, group):
     host = cluster._hosts[f"{group}-0"]
-    host._loop.run(host._broker._services.peer_groups.ask())
+    confirm_in(host)
 
 
 def send(cluster, topic):
@@ -45,7 +45,7 @@ def create(cluster, topic, **options):
         admin.create_topic(topic, broker_names=["broker-b"], **options)
 
 
-@pytest.mark.parametrize("is_cold", [False, True], ids=["last answer", "no answer"])
+@pytest.mark.parametrize("is_cold", [False, True], ids=["running", "restarted"])
 def test_a_topic_that_an_unavailable_broker_group_may_have_is_not_created(is_cold):
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
@@ -59,7 +59,7 @@ def test_a_topic_that_an_unavailable_broker_group_may_have_is_not_created(is_col
             cluster.stop("broker-b-0")
             cluster.restart("broker-b-0")
         wait_until(lambda: "plain" not in admin.topics() and "TBW102" in admin.topics())
-        for topic in ("plain", "parent", *["new"] * is_cold):
+        for topic in ("plain", "parent"):
             for attempt in (send, create):
                 with pytest.raises(DLedgerError, match="broker-a may have it"):
                     attempt(cluster, topic)
@@ -68,9 +68,6 @@ def test_a_topic_that_an_unavailable_broker_group_may_have_is_not_created(is_col
         place = ["--nameserver", cluster.nameserver]
         run(["topic", "create", "forced", "--force", "--broker-group", "broker-b", *place])
         assert send(cluster, "forced") == "broker-b" and "forced" in admin.topics()
-        if is_cold:
-            cluster.restart("broker-a-0")
-            cluster.wait_until_serving()
         send(cluster, "new")
 
 
@@ -93,8 +90,7 @@ def test_a_send_with_an_outdated_route_creates_a_topic_with_its_consumer_groups(
             )
 
 
-def test_a_topic_is_known_to_the_other_leaders_as_soon_as_it_exists(monkeypatch):
-    monkeypatch.setattr(peer_groups, "POLL_S", 3600)  # no periodic exchange
+def test_a_topic_is_known_to_the_other_leaders_as_soon_as_it_exists():
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
@@ -127,8 +123,7 @@ def test_a_broker_group_counts_until_it_is_forgotten_though_the_nameserver_lost_
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-def test_a_topic_that_is_created_again_elsewhere_keeps_its_consumer_groups(monkeypatch, is_down):
-    monkeypatch.setattr("dledger.testing.server_loader.broker.topics.topic_owners.CREATION_S", 0)
+def test_a_topic_that_is_created_again_elsewhere_keeps_its_consumer_groups(is_down):
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
@@ -146,14 +141,9 @@ def test_a_topic_that_is_created_again_elsewhere_keeps_its_consumer_groups(monke
 
 
 def test_a_parent_in_a_broker_group_of_an_earlier_release_gets_no_ordinary_copy(monkeypatch):
-    async def call_earlier_release(others, name, code, *arguments, **options):
-        if code is RequestCode.EXCHANGE_TOPIC_GROUPS:
-            raise other_groups.OlderVersionError("it runs an older version")
-        return await call(others, name, code, *arguments, **options)
-
-    other_groups = import_module("dledger.testing.server_loader.broker.other_groups")
-    call = other_groups.OtherGroups.call
-    monkeypatch.setattr(other_groups.OtherGroups, "call", call_earlier_release)
+    as_earlier_release(
+        monkeypatch, import_module("dledger.testing.server_loader.broker.other_groups")
+    )
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
@@ -181,8 +171,8 @@ async def test_concurrent_creations_leave_a_parent_in_one_broker_group():
 
 
 def test_a_leader_that_reaches_no_nameserver_creates_no_parent(monkeypatch):
-    other_groups = import_module("dledger.testing.server_loader.broker.other_groups")
-    monkeypatch.setattr(other_groups.OtherGroups, "_names_at", lambda *_: asyncio.sleep(0))
+    directory = import_module("dledger.testing.server_loader.broker.catalog.directory")
+    monkeypatch.setattr(directory, "_read", lambda _: asyncio.sleep(0, directory.Directory()))
     with LocalCluster(replicas=1, groups=2) as cluster:
         with pytest.raises(DLedgerError, match="no nameserver lists the broker groups"):
             create(cluster, "parent", lite=True, force=True)

@@ -56,9 +56,8 @@ MODULES = {
 }
 # One entry for each error of the function.
 FUNCTIONS = {
-    "admin/creation_guard.py:_check": [REQUEST, RACE, Kind.QUORUM],
+    "admin/creation_guard.py:_check": [REQUEST, RACE, Kind.NAMESERVER, Kind.QUORUM],
     "admin/creation_guard.py:_check_and_continue": [REQUEST],
-    "admin/creation_guard.py:_listed_groups": [Kind.NAMESERVER],
     "append/appender.py:_check_capacity": [REQUEST, Kind.OVERLOAD],
     "append/appender.py:_respond": [RACE],
     "append/deduplication.py:deduplicate": [REQUEST],

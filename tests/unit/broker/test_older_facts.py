@@ -1,6 +1,6 @@
-"""The report that is derived from the metadata of a broker group with an older version."""
+"""The facts that are derived from the metadata of a broker group with an older version."""
 
-from broker.admin.peer_reports import _answer_from
+from broker.catalog.rounds import facts_in
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.migration import Metadata
 
@@ -11,4 +11,4 @@ def test_it_includes_consumer_groups_without_a_record():
         groups={"audit": GroupConfig(name="audit")},
         consumers={"t": ["audit", "queue", "remote"]},
     )
-    assert _answer_from(metadata, ["t"])["t"].groups == ["audit", "queue", "remote"]
+    assert facts_in(metadata)["t"].groups == ["audit", "queue", "remote"]
