@@ -29,7 +29,6 @@ _SMALL: tuple[tuple[ModuleType, str, float], ...] = (
     (selection, "UNITS_SCANNED_MAX", 6),
     (read_budget, "CHARGES_PER_TIME_CHECK", 2),
     (scheduler, "UNIT_S", 0.002),
-    (dispatcher, "_CHANGE_UNITS", 2),  # its true time; more would pause a team for over a second
     (selection, "CANDIDATES_MAX", 4),
     (selection, "RUNS_SEEN_MAX", 3),
     (selection, "RUNS_MAX", 8),
@@ -68,6 +67,8 @@ def small_limits(seed: int) -> Iterator[None]:
     random = Random(f"limits/{seed}")
     share = random.choice((0.0, 0.5, 1.0))
     chosen = [*_ALWAYS, *(limit for limit in _SMALL if random.random() < share)]
+    if any(name == "UNIT_S" for _, name, _ in chosen):  # or a change would pause its team for 1 s
+        chosen.append((dispatcher, "_CHANGE_UNITS", 2))
     before: list[Any] = [getattr(module, name) for module, name, _ in chosen]
     try:
         for module, name, value in chosen:
