@@ -155,9 +155,9 @@ class BatchRetries:
             deduplicates: Whether the broker group recognizes a retry.
         """
         batch, kind = self._batch, classify_error(error)
+        may_be_passed = error.refusal is Refusal.ID_UNAVAILABLE and self._is_unordered
         # The parts of a split batch may time out unsent, and must not report another's refusal.
-        is_of_some = kind.step is Step.GIVE_UP or error.refusal is Refusal.ID_UNAVAILABLE
-        may_concern_others = is_of_some and self._may_split
+        may_concern_others = (kind.step is Step.GIVE_UP or may_be_passed) and self._may_split
         if isinstance(error, BrokerResponseError) and leader == address and not may_concern_others:
             for item in batch:
                 item.reason = str(error)
@@ -188,11 +188,8 @@ class BatchRetries:
         if error.refusal in self._deferred_refusals and not self.is_bound:
             action = Action.SPLIT if len({item.flow for item in batch}) > 1 else Action.DEFER
             return self._unless_movable(action)
-        if error.refusal is Refusal.ID_UNAVAILABLE and not self.is_bound:
-            if len(batch) > 1:
-                return Decision(Action.SPLIT)
-            if not batch[0].pinned:
-                return Decision(Action.SET_ASIDE)
+        if may_be_passed:
+            return Decision(Action.SPLIT if len(batch) > 1 else Action.SET_ASIDE)
         return self._retry(kind.step, address, leader)
 
     def _unless_movable(self, action: Action) -> Decision:
@@ -200,6 +197,11 @@ class BatchRetries:
         if self.is_bound or not self.may_leave:
             return Decision(action)
         return Decision(Action.MOVE if self._batch[0].attempts == 1 else action, Remedy.AVOID_GROUP)
+
+    @property
+    def _is_unordered(self) -> bool:
+        """Whether the messages may go to any of several queues, so that they have no order."""
+        return self.may_leave and not self.is_bound and not self._batch[0].pinned
 
     @property
     def _may_split(self) -> bool:
