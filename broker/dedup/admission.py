@@ -311,10 +311,8 @@ class Admission(Service):
             for send in lookup.sends:
                 digests[send.topic.topic_id] += send.digests
         for _ in range(CONTESTS_MAX):
-            search, term = (
-                Search(context, self._peers, self._homes, self._queries, topics),
-                raft.term,
-            )
+            term = raft.term
+            search = Search(context, self._peers, self._homes, self._queries, topics)
             if not raft.is_serving:
                 raise NotLeaderError(raft.leader_id, term)
             self._homes.used.update(key)

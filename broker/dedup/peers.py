@@ -79,15 +79,10 @@ class TopicPeers(Service):
             for topic in topics
         )
 
-    def names(self, topics: Iterable[TopicConfig]) -> set[str] | None:
-        """Return the peers of all these topics, or None if `join` is necessary first."""
-        names: set[str] = set()
-        for topic in topics:
-            peers = peers_of(self._context.store.rows, topic.topic_id)
-            if peers is None or not peers.is_complete:
-                return None
-            names.update(peers.names)
-        return names
+    def names(self, topic: TopicConfig) -> tuple[str, ...] | None:
+        """Return a topic's peers, or None if `join` is necessary first."""
+        peers = peers_of(self._context.store.rows, topic.topic_id)
+        return peers.names if peers is not None and peers.is_complete else None
 
     def needed_by(self, topic: TopicConfig) -> Collection[str] | None:
         """Return the broker groups that a topic's lookups need, or None if it uses no ids."""
@@ -127,7 +122,7 @@ class TopicPeers(Service):
         due = {
             topic.topic_id: topic
             for topic in topics
-            if self._joined_terms.get(topic.topic_id) != term or self.names([topic]) is None
+            if self._joined_terms.get(topic.topic_id) != term or self.names(topic) is None
         }
         await gather_all(map(self.join, due.values()))
 

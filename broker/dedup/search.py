@@ -94,9 +94,9 @@ class Search:
         self._topics = {topic.topic_id: topic for topic in topics}
         self._peers: dict[int, Collection[str]] = {}
         for topic in topics:
-            if (names := peers.names([topic])) is None:
+            if (names := peers.names(topic)) is None:
                 raise TopicNotFoundError("the topic was deleted meanwhile")
-            self._peers[topic.topic_id] = names
+            self._peers[topic.topic_id] = set(names)
         self._views = {topic.topic_id: homes.view(topic) for topic in topics}
         self._began_ms = context.group_clock.now_ms()
         self._ends_ms = {each: self._expiry_ms(each) + CLAIM_MS for each in self._topics}
