@@ -27,6 +27,8 @@ from dledger.message.trace import TRACE_TOPIC
 from dledger.model import TopicConfig
 
 BENCHMARK_TOPIC = "BenchmarkTest"
+# Pointers to deduplication ids are filed under a topic that has no ids and is in no team.
+POINTER_TOPIC = TIMER_TOPIC
 DELAY_LEVELS = 18  # queues of the schedule topic
 SYSTEM_TOPIC_PREFIX = "rmq_sys_"
 SYSTEM_GROUP_PREFIX = "CID_RMQ_SYS_"

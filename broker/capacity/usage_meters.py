@@ -13,7 +13,7 @@ from broker.reading.message_reader import real_topic
 from broker.replicated import id_ranges
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.transaction_table import COPY_AMPLIFICATION, kept_message, open_half
-from broker.system_topics import CARRIER_TOPICS
+from broker.system_topics import CARRIER_TOPICS, POINTER_TOPIC
 from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError, OffsetOutOfRangeError, StoreError
 from dledger.model import TopicConfig
@@ -194,7 +194,7 @@ class RowMeter(Meter[int]):
         return (topic.topic_id,)
 
     def _read(self, key: int) -> Reading:
-        if (topic := self._store.topic_by_id(key)) is None:
+        if (topic := self._store.topic_by_id(key)) is None or topic.name == POINTER_TOPIC:
             return _NOTHING
         rows = self._store.rows
         lite_count = LiteTable(rows, key).parent().topic_count if topic.is_lite else 0

@@ -32,11 +32,11 @@ from broker.messages.retention_policy import policy_of
 from broker.other_groups import LEADER_TIMEOUT_S, OtherGroups
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.commands import encode_entry
-from broker.replicated.dedup_table import PutIds, peers_of, pointer_row
+from broker.replicated.dedup_table import PutIds, pointer_row
 from broker.replicated.feature_levels import Level
 from broker.replicated.id_covers import Covers, PeerClock, PutCovers, covers_of, slack_of
 from broker.service import Service
-from broker.system_topics import SCHEDULE_TOPIC
+from broker.system_topics import POINTER_TOPIC
 from dledger.codes import RequestCode as Code
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import (
@@ -94,12 +94,10 @@ class Homes(Service):
 
     def view(self, topic: TopicConfig) -> View:
         """Return a topic's view, or () if its ids have no homes."""
-        store = self._context.store
-        peers = peers_of(store.rows, topic.topic_id)
-        is_large = peers is not None and peers.is_complete and len(peers.names) + 1 >= VIEW_MIN
-        if peers is None or not is_large or store.level < Level.GROUP_FILTERS:
+        names = self._name, *(self._peers.names(topic) or ())
+        if len(names) < VIEW_MIN or self._context.store.level < Level.GROUP_FILTERS:
             return ()
-        return tuple(sorted((self._name, *peers.names)))
+        return tuple(sorted(names))
 
     def uncovered(self, topic: TopicConfig, view: View) -> list[str]:
         """Return the peers that every lookup must ask. Renew the covers in the background."""
@@ -158,8 +156,7 @@ class Homes(Service):
                 found.setdefault(each, []).append(name)
         if not new:
             return found
-        # In a system topic, pointers count toward no quota, and outlive the deletion of theirs.
-        keeper = context.store.topic(SCHEDULE_TOPIC)
+        keeper = context.store.topic(POINTER_TOPIC)
         if keeper is None or not has_room_for_pointers(context, len(new)):
             await self._add_gap(topic, sender, ids.expires_ms)
             return found

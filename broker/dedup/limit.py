@@ -10,6 +10,7 @@ from broker.context import BrokerContext
 from broker.messages.fair_share import Shortage
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.feature_levels import Level
+from broker.system_topics import POINTER_TOPIC
 from dledger.errors import DiskFullError, FlowControlError
 
 STATE_IDS_MAX: Final = 20_000_000  # the default while ids take memory and enlarge snapshots
@@ -62,6 +63,12 @@ def has_room_for_pointers(context: BrokerContext, count: int) -> bool:
         return False
     used = dedup_table.id_count(context.store.rows)
     return used + count <= POINTER_SHARE_MAX * id_limit(context).id_count
+
+
+def export_count(context: BrokerContext) -> int:
+    """Return how many ids this broker group would pass on if it retired. Pointers stay."""
+    rows, keeper = context.store.rows, context.store.topic(POINTER_TOPIC)
+    return dedup_table.id_count(rows) - (id_ranges.count_of(rows, keeper.topic_id) if keeper else 0)
 
 
 def import_room(context: BrokerContext) -> int:

@@ -10,12 +10,11 @@ from broker.access.permissions import GET, UPDATE, checks, of_user, on_cluster
 from broker.access.users import read_rules, read_users
 from broker.append.kept_share import room_bytes
 from broker.context import BrokerContext
-from broker.dedup.limit import expected_import_room
+from broker.dedup.limit import expected_import_room, export_count
 from broker.handler_registry import HandledBy, handles
 from broker.other_groups import OtherGroups
 from broker.replicated import filter_table
 from broker.replicated.bindings import unbound_queues
-from broker.replicated.dedup_table import id_count
 from broker.replicated.feature_levels import Level
 from broker.replicated.interim_subscriptions import without_subscriptions
 from broker.replicated.live_settings import stored_settings
@@ -99,7 +98,7 @@ class MetadataHandlers:
             users=users,
             teams=self._context.teams.by_name,
             kept_room_bytes=room_bytes(self._context.gate.kept_and_owed),
-            id_count=id_count(store.rows),
+            id_count=export_count(self._context),
             id_room=expected_import_room(self._context),
             is_fenced=self._context.fence.is_fenced,
             is_retired=self._context.fence.stored.is_retired if can_retire else None,

@@ -23,9 +23,10 @@ from cli.operations.retire import Retirement
 from dledger import AsyncProducer, AsyncSimpleConsumer, Message, MessageQueue, ProducerConfig
 from dledger.codes import DEDUP_ID_PROPERTY, EXT_ID_QUERY, ResponseCode
 from dledger.codes import RequestCode as Code
-from dledger.errors import SendFailedError
+from dledger.errors import DLedgerError, SendFailedError
+from dledger.findings import Finding, Kind
 from dledger.raft.node import RaftNode
-from dledger.remoting.bodies.migration import encode_body
+from dledger.remoting.bodies.migration import decode_body, encode_body
 from tests.support.broker_groups import broker_groups
 from tests.support.brokers import TestClient
 from tests.support.cluster import QUICK
@@ -331,10 +332,31 @@ async def test_a_refused_message_keeps_its_place_among_those_of_its_key(cluster)
         await it.groups.stop(D)
         sends = [asyncio.ensure_future(it.send(id_at(at), A)) for at in (B, C, D, B, C)]
         await asyncio.sleep(2)
-        assert [each.done() for each in sends] == [True, True, False, False, False]
+        assert not any(each.done() for each in sends)
         await it.groups.start(D)
         offsets = [each.queue_offset for each in await asyncio.gather(*sends)]
         assert offsets == sorted(set(offsets))
+
+
+async def test_the_timeout_of_a_refused_message_gives_those_behind_it_no_more_time(cluster):
+    async with cluster() as it:
+        await it.groups.stop(D)
+        sends = [asyncio.ensure_future(it.send(id_at(at), A)) for at in (B, C, D)]
+        await asyncio.sleep(0.001)
+        sends += [asyncio.ensure_future(it.send(id_at(at), A)) for at in (B, C)]
+        results = await asyncio.gather(*sends, return_exceptions=True)
+        assert all(isinstance(each, DLedgerError) and each.definite for each in results[2:])
+
+
+async def test_a_refused_message_keeps_its_place_in_the_only_queue_of_a_topic(cluster):
+    async with cluster() as it:
+        await it.groups.admin.topology().set_order("t", {A: 1})
+        async with AsyncProducer(nameserver=it.groups.addresses[0], config=CONFIG) as producer:
+            await it.groups.stop(D)
+            sends = [producer.send(Message("t", b""), dedup_id=id_at(at)) for at in (B, D, C)]
+            await asyncio.sleep(1)
+            await it.groups.start(D)
+            assert [each.queue_offset for each in await asyncio.gather(*sends)] == [1, 2, 3]
 
 
 async def test_an_explicit_batch_is_stored_whole_or_not_at_all(cluster):
@@ -431,6 +453,17 @@ async def test_the_ids_of_a_retired_broker_group_stay(cluster, names):
         await it.assert_known(*ids)
 
 
+async def test_pointers_need_no_room_in_the_successor_of_a_broker_group(cluster):
+    async with cluster() as it:
+        ids = [id_at(B) for _ in range(10)]
+        for dedup_id in ids:
+            await it.send(dedup_id, C)
+        await it.groups.admin.migration().set_settings(A, {"limits.dedup_ids_max": "8"})
+        await Retirement(it.groups.admin, B, print).run(grace_s=0, timeout_s=10)
+        await it.groups.stop(B)
+        await it.assert_known(*ids)
+
+
 async def test_forgetting_a_home_gives_up_only_the_ids_that_it_stored(cluster):
     async with cluster(*FIVE) as it:
         lost, kept = id_at(A, FIVE), id_at(E, FIVE)
@@ -511,6 +544,16 @@ async def test_a_home_without_room_for_pointers_refuses_nothing(cluster):
         await it.pass_hours(2)
         await it.assert_known(*ids)
         assert not (await it.send(id_at(C), C)).deduplicated
+
+
+async def test_the_finding_about_the_limit_names_a_topic_whose_window_can_be_changed(cluster):
+    async with cluster() as it:
+        await it.groups.admin.migration().set_settings(C, {"limits.dedup_ids_max": "20"})
+        for name in [A] * 10 + [C] * 6:
+            await it.send(id_at(C), name)
+        response = await it.groups.admin._session.call_leader(C, Code.GET_FINDINGS, {})
+        findings = decode_body(response.body, list[Finding])
+        assert [each.topic for each in findings if each.kind == Kind.DEDUP_IDS] == ["t"]
 
 
 async def test_homes_begin_once_all_are_upgraded_and_the_earlier_ids_have_expired(
