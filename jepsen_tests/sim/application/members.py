@@ -9,6 +9,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
+from broker.replicated.feature_levels import Level
 from dledger.client.config import PullConsumerConfig, PushConsumerConfig, SimpleConsumerConfig
 from dledger.client.consumer.lite_consumer import AsyncLiteConsumer
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
@@ -449,7 +450,9 @@ class Member:
         is_invalid = not attempt and random.random() < _INVALID
         is_cancelled = not attempt and random.random() < _CANCELLED
         output = Message("" if is_invalid else group.output, sent.bodies[-1])
-        if random.random() < 0.5:  # another queue and id with each attempt
+        # At level 3, outputs for other broker groups are stored once only if they are repeatable.
+        may_vary = self._cluster.scenario.cluster.old_level != Level.TOPIC_POLICIES
+        if random.random() < 0.5 and may_vary:  # another queue and id with each attempt
             output = output.with_shard_key(str(random.random())).with_dedup_id(f"{name} {attempt}")
             sent.has_varying_ids = True
         try:
