@@ -23,6 +23,7 @@ from dledger.outbox.rows import Row
 from dledger.remoting.bodies.dedup import AckAndSendResult, FoundIds, IdQuery
 from jepsen_tests.sim.regression_controls import Regression, application_fault
 
+_LATE_S = 5.0  # within the time of a sync, too few seeds repeat an id
 _on_serving: Any = Admission.on_serving
 _changes_for: Any = Covers.changes_for
 _register: Any = Homes.register
@@ -59,7 +60,11 @@ def _changes_without_gaps(self: Covers, *arguments: Any) -> Covers:
 
 
 async def _register_later(self: Homes, query: IdQuery, digests: list[bytes]) -> FoundIds:
-    self._context.tasks.spawn(attempt(_register(self, query, digests), 5.0), "dedup-covers")
+    async def register() -> None:
+        await asyncio.sleep(_LATE_S)
+        await attempt(_register(self, query, digests), 5.0)
+
+    self._context.tasks.spawn(register(), "dedup-covers")
     topics = [topic for ids in query.topics if (topic := self._context.store.topic(ids.topic))]
     views = [(topic, view) for topic in topics if (view := self.view(topic))]
     uncovered = {topic.name: self.uncovered(topic, view) for topic, view in views}
