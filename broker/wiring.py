@@ -374,7 +374,7 @@ def make_services(
         lambda topic: topics.is_being_reset(topic),
         lambda topic_id, queue: exchanges.add(topic_id, queue),
     )
-    other_holders = OtherHolders(context, catalog, rounds, adoption, reporter)
+    other_holders = OtherHolders(context, catalog, rounds, adoption)
     topics: TopicChanges = TopicChanges(context, client, other_holders)
     times = SubscriptionTimeHandlers(context, other_groups, rounds, subscribers)
     lite_subscriptions = LiteSubscriptions(context, creator, reader)

@@ -52,7 +52,7 @@ class Status(Struct, frozen=True, kw_only=True):
         keeps_own_users: Whether it cannot follow the published users and teams.
     """
 
-    name: str
+    name: Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_-]{1,127}\Z")]
     level: int = 0
     state: MemberState = MemberState.ACTIVE
     catalog_id: Epoch = NO_EPOCH

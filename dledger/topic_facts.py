@@ -15,11 +15,16 @@ from dledger.model import TopicConfig
 CREATION: Final = "/topic"
 PARENT_CREATION: Final = "/parent"
 
-_Name = Annotated[str, Meta(min_length=1, max_length=255)]
+# Names become parts of keys, whose size is limited.
+_Name = Annotated[str, Meta(pattern=r"\A[\x00-\x7f]{1,255}\Z")]
+TopicKey = Annotated[str, Meta(pattern=r"\A[\x00-.0-\x7f]{0,255}\Z")]  # without a slash
 
 
 class Settings(TopicConfig, frozen=True, kw_only=True, omit_defaults=True):
     """A topic's configuration in a short encoding."""
+
+    read_queue_count: Count = 4
+    write_queue_count: Count = 4
 
 
 class Facts(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -36,6 +41,7 @@ class Facts(Struct, frozen=True, kw_only=True, omit_defaults=True):
         was_deleted, deleted_ms: Whether it was ever deleted there, and when, if it is missing.
         intents: What the member is about to change.
         is_complete: In a row of its own: the member has stated all its facts.
+        joined_ms: In that row: when it first joined a catalog. It changes if all data is lost.
     """
 
     position: tuple[Count, Count] = (0, 0)
@@ -49,6 +55,7 @@ class Facts(Struct, frozen=True, kw_only=True, omit_defaults=True):
     deleted_ms: Count = 0
     intents: list[str] = []
     is_complete: bool = False
+    joined_ms: Count = 0
 
     @property
     def changing_queues(self) -> set[str]:

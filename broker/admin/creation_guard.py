@@ -115,8 +115,7 @@ class CreationGuard:
         self._check(name, wanted, asked, found)
         for facts in view.holders(name).values():  # first: consumers may read as soon as it exists
             await self._context.filters.adopt(name, facts.filters)
-        is_doubted = self._rounds.may_be_outdated()
-        silent = {it for it in asked.silent if is_doubted or view.may_hold(it, name)}
+        silent = {it for it in asked.silent if view.may_hold(it, name)}
         records = [self._rounds.own.describe(name), *others.values()]
         settings = None
         if any(facts.was_deleted for facts in records):

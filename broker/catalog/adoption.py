@@ -160,8 +160,9 @@ class Adoption:
         if (topic := store.topic(name)) and is_kept and is_undecided(context, topic):
             yield partial(keep_until_consumed, context, topic, "another broker group keeps it")
         if (topic := store.topic(name)) and has_group_table(store):
-            is_trusted = EXCHANGE_AWAITS in topic.attributes and not self._rounds.may_be_outdated()
-            copies = [facts for it, facts in holders.items() if is_trusted or it in current]
+            if EXCHANGE_AWAITS in topic.attributes:
+                current |= set(filter(self._view.is_known, holders))
+            copies = [facts for it, facts in holders.items() if it in current]
             yield from self._binding_steps(topic, copies)
         if (topic := store.topic(name)) and self._ends_waiting(topic, asked):
             yield lambda: context.raft.submit(
@@ -207,7 +208,7 @@ class Adoption:
         for source in sorted(found.keys() - {HERE}):
             member, _, _ = source.partition("@")
             complete = view.of_member(member, COMPLETE)
-            is_replaced = complete.is_complete and _source(member, complete) != source
+            is_replaced = complete.is_complete and source not in _sources_of(member, complete)
             if is_replaced or member in view.forgotten or self._rounds.is_removed(member):
                 yield from self._group_steps(name, HERE, found[source], set())
                 yield from self._group_steps(name, source, set(), found[source])
@@ -229,7 +230,7 @@ class Adoption:
         is_waiting = is_provisional(self._context, topic)
         is_being_bound = self._rounds.is_being_bound(topic.name)
         for member, facts in others.items():
-            source = _source(member, facts)
+            source, _ = _sources_of(member, self._view.of_member(member, COMPLETE))
             new = set(facts.groups).difference(found.get(HERE, ()), found.get(source, ()))
             if member not in current if is_waiting else is_being_bound:
                 new.difference_update(facts.bindings)
@@ -281,6 +282,10 @@ class Adoption:
         return has_responded or not is_provisional(self._context, topic)
 
 
-def _source(member: str, facts: Facts) -> str:
-    """Return the name of a member's generation in `topic_groups`. A later one releases nothing."""
-    return f"{member}@{facts.generation}" if facts.generation else member
+def _sources_of(member: str, complete: Facts) -> tuple[str, str]:
+    """Return a member's name in `topic_groups`, and the one from before it joined the catalog.
+
+    It gets other names when it is restored or has lost its data, and so releases nothing.
+    """
+    former = f"{member}@{complete.generation}" if complete.generation else member
+    return (f"{former}@{complete.joined_ms}" if complete.joined_ms else former), former

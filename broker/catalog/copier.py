@@ -11,6 +11,7 @@ from broker.context import BrokerContext
 from broker.other_groups import TargetUnavailableError
 from broker.replicated.catalog_commands import LeaveCatalog, StorePage, SweepSpare
 from broker.replicated.catalog_table import has_spare_rows
+from broker.replicated.catalog_topics import check_rows
 from dledger.catalog import Status, Version
 from dledger.codes import RequestCode as Code
 from dledger.remoting.bodies.catalog import FetchRequest, Response
@@ -36,6 +37,7 @@ class Copier:
             while (page := response.page) and rules.has_greater_copy(
                 peers.status(), other := response.status
             ):
+                check_rows({row.key: row.value for row in page.rows})
                 if page.cursor == 0:
                     await self._sweep()
                 if not await peers.commit(StorePage(other.catalog_id, other.promise, page)):

@@ -11,7 +11,6 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from broker.catalog.adoption import Adoption
-from broker.catalog.reporter import Reporter
 from broker.catalog.rounds import Round, Rounds
 from broker.catalog.service import Catalog
 from broker.catalog.view import is_or_becomes_holder
@@ -43,19 +42,16 @@ class OtherHolders(Service):
         catalog: Catalog,
         rounds: Rounds,
         adoption: Adoption,
-        reporter: Reporter,
     ) -> None:
         self._context = context
         self._catalog = catalog
         self._rounds = rounds
-        self._reporter = reporter
         self.view = rounds.view
         self.adoption = adoption
         self.held: Collection[str] = ()
         self._changed: set[str] = set()
         self._postponed: set[str] = set()
         self._has_news = False  # for the members, if a report fails
-        self._has_been_informed = False  # since this process started
         self._wanted = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         rounds.own.observers.append(self._note)
@@ -91,8 +87,8 @@ class OtherHolders(Service):
         """Return whether a topic has bindings elsewhere; None if a silent member may know."""
         if any(any(facts.bindings.values()) for facts in self.view.holders(topic).values()):
             return True
-        silent = self._rounds.latest.silent
-        return None if any(self.view.may_hold(name, topic) for name in silent) else False
+        unheard = {*self._rounds.latest.silent, *self._rounds.unasked()}
+        return None if any(self.view.may_hold(name, topic) for name in unheard) else False
 
     def may_exist_elsewhere(self, topic: str) -> bool:
         """Return whether another member has a topic, or has not stated its topics."""
@@ -108,12 +104,7 @@ class OtherHolders(Service):
         """Stop the leader's task."""
         if self._task is not None:
             self._task.cancel()
-        self._has_been_informed |= self._catalog.has_synced
         self.held = ()
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Record that another leader has been keeping the copy current."""
-        self._has_been_informed |= leader_id not in (None, self._context.config.replica_id)
 
     def _note(self, topics: set[str]) -> None:
         self._changed |= topics
@@ -136,13 +127,17 @@ class OtherHolders(Service):
             await asyncio.sleep(SETTLE_S)
             with self._postponing(due):
                 await self._adopt_changed(due)
+            with self._postponing(set()):
+                if unasked := self._rounds.unasked():
+                    await self._rounds.run(only=unasked)
+                await self.view.store_trusted()
 
     async def _retry(self) -> None:
         """Ask the members that have not stated their facts. Tell all what a report could not."""
         rounds = self._rounds
         self._changed, self._postponed = self._changed | self._postponed, set()
-        if (self._reporter.has_failed and self._has_news) or not rounds.latest.is_listed:
-            self._has_news = False
+        has_news, self._has_news = self._has_news and bool(rounds.known()), False
+        if (has_news and await rounds.own.unreported()) or not rounds.latest.is_listed:
             await rounds.run(lists=True)
         elif missing := {*rounds.latest.silent, *rounds.latest.older}:
             await rounds.run(only=missing)
@@ -188,25 +183,16 @@ class OtherHolders(Service):
         is_shared = not topic.is_lite and self._rounds.own.is_shared(topic.name)
         if not (is_shared and (is_kept or is_undecided(self._context, topic))):
             return ""
-        if not (asked.is_listed or self._catalog.peers.members()):
+        peers = self._catalog.peers  # a sole member may have got company during an outage
+        if not (asked.is_listed or (peers.members() and (peers.has_listed or asked.responded))):
             return "expired messages stay until a nameserver lists the broker groups"
         if is_kept and asked.older:
             return (
                 f"consumed messages of kept topics stay until broker group {min(asked.older)} is "
                 "upgraded and has the same catalog"
             )
-        is_outdated = self._rounds.may_be_outdated()
-        # A copy from before this holding may lack any holder.
-        doubts_holders = is_outdated and not self._rounds.own.is_reported(topic.name)
-        doubts_attributes = is_outdated and not self._has_been_informed
         for name, reason in sorted(asked.silent.items()):
-            if is_kept:
-                is_needed = doubts_holders or view.may_hold(name, topic.name)
-            else:
-                is_needed = view.may_hold(name, topic.name) and (
-                    doubts_attributes or not view.is_known(name)
-                )
-            if is_needed:
+            if view.may_hold(name, topic.name) if is_kept else not view.is_known(name):
                 return (
                     f"expired messages stay until broker group {name} names its kept topics and "
                     f"their consumer groups: {reason}; if it is gone for good, run "

@@ -18,6 +18,7 @@ from broker.catalog.peers import Peers
 from broker.context import BrokerContext
 from broker.replicated import bindings, catalog_topics, filter_table, topic_groups
 from broker.replicated.applied_effects import AppliedEffects
+from broker.replicated.catalog_table import read_local
 from broker.replicated.catalog_topics import COMPLETE, EVERY_TOPIC
 from broker.replicated.topic_generations import deleted_topics, generation_of, settings_of
 from broker.scheduling.time_slices import paced
@@ -52,16 +53,6 @@ class OwnFacts(Service):
         context = self._context
         is_local = topic.startswith(RETRY_PREFIX) or context.is_system_topic(topic)
         return topic in context.config.named_topics or not (is_local or "/" in topic)
-
-    def is_reported(self, topic: str) -> bool:
-        """Return whether the copy lists this generation's topic among the holders.
-
-        It never does in a catalog with a single member.
-        """
-        store, name = self._context.store, self._context.config.broker_name
-        holding = catalog_topics.holders_of(store.rows, topic).holdings.get(name)
-        config = store.topic(topic)
-        return config is not None and holding == (self._peers.generation(), config.topic_id)
 
     def position(self) -> tuple[int, int]:
         """Return a value that grows with every change of this member's state."""
@@ -106,7 +97,8 @@ class OwnFacts(Service):
         """Return this member's facts about a topic, which it need not have."""
         context, rows = self._context, self._context.store.rows
         if topic == COMPLETE:
-            return Facts(generation=self._peers.generation(), is_complete=True)
+            joined_ms = read_local(rows).joined_ms
+            return Facts(generation=self._peers.generation(), is_complete=True, joined_ms=joined_ms)
         if not self.is_shared(topic):
             return Facts()
         config, former = context.store.topic(topic), generation_of(rows, topic)
@@ -115,7 +107,7 @@ class OwnFacts(Service):
             groups = {group for group, sources in listed.items() if topic_groups.HERE in sources}
             groups.update(context.unrecorded_subscriptions.get(topic, ()))
         else:
-            groups = awaited_groups(context, topic)
+            groups = set(filter(topic_groups.is_storable, awaited_groups(context, topic)))
         if config is None:
             groups.update(former.groups)
         topic_id, settings = (config.topic_id, settings_of(config)) if config else (0, None)
@@ -155,8 +147,12 @@ class OwnFacts(Service):
             self._unchecked |= changed
             if len(self._unchecked) > _UNCHECKED_MAX:  # a sole member never checks them
                 self._unchecked = {EVERY_TOPIC}
-            for observer in self.observers:
-                observer(changed)
+            self.notify(changed)
+
+    def notify(self, topics: set[str]) -> None:
+        """Call the observers."""
+        for observer in self.observers:
+            observer(topics)
 
     def on_serving(self, term: int) -> None:
         """Compare all facts with the copy."""

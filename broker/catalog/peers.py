@@ -37,6 +37,7 @@ class Peers:
         heard_s: When it arrived, on the monotonic clock.
         failures: Why `ask` last left a member out.
         obstacle: Why this leader cannot follow the published users and teams, or "".
+        has_listed: Whether a nameserver has listed the broker groups for this process.
     """
 
     def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
@@ -46,6 +47,7 @@ class Peers:
         self.heard_s: dict[str, float] = {}
         self.failures: dict[str, str] = {}
         self.obstacle = ""
+        self.has_listed = False
 
     def status(self) -> Status:
         """Return this member's status, as applied on this replica."""
@@ -75,7 +77,9 @@ class Peers:
 
     async def directory(self) -> rules.Directory:
         """Return what the nameservers state."""
-        return await read_directory(self._context, self._others)
+        directory = await read_directory(self._context, self._others)
+        self.has_listed |= bool(directory.listed)
+        return directory
 
     def forget_all(self) -> None:
         """Forget what was heard."""
@@ -90,7 +94,7 @@ class Peers:
         """Commit a new epoch of this member as its promise, and return it."""
         own = self.status()
         epoch = rules.next_epoch(own, self.generation(), self._context.clock.wall_ms())
-        await self.commit(Promise(own.catalog_id, epoch))
+        await self.commit(Promise(own.catalog_id, epoch, epoch.time_ms))
         return epoch
 
     async def hear(self, other: Status) -> None:
@@ -102,7 +106,9 @@ class Peers:
         own = self.status()
         self.heard[other.name], self.heard_s[other.name] = other, self._context.clock.monotonic()
         if own.level >= LEVEL and rules.is_news(own, other):
-            await self.commit(Promise(other.catalog_id, other.promise))
+            await self.commit(
+                Promise(other.catalog_id, other.promise, self._context.clock.wall_ms())
+            )
         elif own.is_owner and other.version > own.version and not rules.is_foreign(own, other):
             await self.promise_own_epoch()  # its files were replaced by older ones
 

@@ -29,34 +29,27 @@ from dledger.topic_facts import Facts
 TASK: Final = "report-topics"
 GAP_S: Final = 0.1  # the changes of this time share a report
 RETRY_S: Final = 5.0
+FULL_S: Final = 60.0  # between the attempts for a topic that has found no room
 ROWS_PER_CHANGE: Final = 100
 
 
 def check_report(member: str, change: Change) -> None:
     """Raise `InvalidParameterError` unless a member may write these rows, and all can read them."""
-    for key, value in change.values.items():
+    for key in change.values:
         is_facts = key.startswith(table.FACTS)
         if key.startswith(table.HOLDERS) or (is_facts and table.split_key(key)[1] != member):
             raise InvalidParameterError(f"{member} cannot change the row {key[:80]!r}")
-        try:
-            if is_facts and value is not None:
-                table.decode_facts(value)
-        except (msgspec.DecodeError, ValueError) as error:
-            raise InvalidParameterError(f"the row {key[:80]!r} is invalid: {error}") from None
+    table.check_rows(change.values)
 
 
 class Reporter(Service):
-    """The writer of this member's rows. As the owner, it also removes those of forgotten members.
-
-    Attributes:
-        has_failed: Whether the latest report has left facts unreported.
-    """
+    """The writer of this member's rows. As the owner, it also removes those of forgotten ones."""
 
     def __init__(self, context: BrokerContext, catalog: Catalog, own: OwnFacts) -> None:
         self._context = context
         self._catalog = catalog
         self._own = own
-        self.has_failed = False
+        self._refused_s: dict[str, float] = {}  # by topic: when the catalog had no room for it
         self._lock = asyncio.Lock()
         self._wanted = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -69,13 +62,12 @@ class Reporter(Service):
             DLedgerError: As for `Catalog.change`.
         """
         async with self._lock:
-            self.has_failed = False
-            while self._may_report() and (found := await self._own.unreported()):
-                self.has_failed = True
+            since_s = self._context.clock.monotonic() - FULL_S
+            self._refused_s = {it: at_s for it, at_s in self._refused_s.items() if at_s > since_s}
+            while self._may_report() and (found := await self._due()):
                 self._own.in_flight |= found.keys()
                 is_written = await self._write(self._context.config.broker_name, found)
                 self._own.in_flight -= found.keys()
-                self.has_failed = False
                 if is_written:
                     return
 
@@ -93,6 +85,10 @@ class Reporter(Service):
         if effects.catalog or effects.fence:
             self._wanted.set()
 
+    async def _due(self) -> dict[str, Facts]:
+        found = await self._own.unreported()
+        return {topic: facts for topic, facts in found.items() if topic not in self._refused_s}
+
     async def _run(self) -> None:
         while True:
             self._wanted.clear()
@@ -102,10 +98,11 @@ class Reporter(Service):
             except FATAL_ERRORS:
                 raise
             except DLedgerError:  # `CatalogFindings` reports a silent owner
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._wanted.wait(), RETRY_S)
+                pause_s: float | None = RETRY_S
             else:
-                await self._wanted.wait()
+                pause_s = FULL_S if self._refused_s else None
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._wanted.wait(), pause_s)
             await asyncio.sleep(GAP_S)
 
     def _may_report(self) -> bool:
@@ -131,6 +128,7 @@ class Reporter(Service):
         rows, health = self._context.store.rows, self._context.tasks.health
         for topics in batched(facts, count_max, strict=False):
             values = {table.key_of(topic, member): _encode(facts[topic]) for topic in topics}
+            table.check_rows(values)  # no handler checks those of the owner
             expected = {key: read_row(rows, key).version for key in values}
             outcome = await self._catalog.change(Change(values, expected))
             if outcome is Outcome.CONFLICT:
@@ -138,6 +136,7 @@ class Reporter(Service):
             if outcome is Outcome.WRITTEN:
                 health.record_success(TASK)
             elif len(topics) == 1:
+                self._refused_s[topics[0]] = self._context.clock.monotonic()
                 health.record_failure(TASK, f"the catalog has no room for topic {topics[0]}")
             elif not await self._write(member, {it: facts[it] for it in topics}, len(topics) // 2):
                 return False

@@ -26,6 +26,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.catalog_topics import EVERY_TOPIC
+from broker.replicated.topic_groups import is_storable
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.catalog import MemberState, Status
@@ -35,7 +36,7 @@ from dledger.remoting.bodies.catalog import FactsMessage
 from dledger.remoting.bodies.migration import Metadata, decode_body, encode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from dledger.topic_facts import Facts, Settings
+from dledger.topic_facts import Facts, Settings, TopicKey
 
 TIMEOUT_S: Final = 2.0
 BRIEF_TIMEOUT_S: Final = 0.5  # for a member whose response is not needed
@@ -134,7 +135,7 @@ class Rounds(Service):
         async def ask(listed: Collection[str] = ()) -> None:
             while names := ({*listed, *self.known()} if only is None else {*only}) - asked:
                 asked.update(names)  # a greater copy may list more
-                message = await self._message()
+                message = await self._message(doubted=names - self.view.trusted)
                 timeouts = {it: TIMEOUT_S if is_needed(it) else BRIEF_TIMEOUT_S for it in names}
                 await asyncio.gather(
                     *(self._ask(name, message, timeouts[name], found) for name in sorted(names))
@@ -144,8 +145,6 @@ class Rounds(Service):
             await ask()
             if lists or found.silent or not self._peers.members():
                 await ask(await self._list(found))
-        if self._peers.status().promise.owner in found.responded - found.older:
-            self._catalog.has_synced = True
         latest = self.latest
         asked |= self.view.forgotten
         self.latest = Round(
@@ -166,9 +165,9 @@ class Rounds(Service):
         except DLedgerError:  # the next leader reports it
             return
 
-    def may_be_outdated(self) -> bool:
-        """Return whether the view may lack what silent members did before this term."""
-        return not (self._catalog.has_synced or self._peers.status().is_owner)
+    def unasked(self) -> set[str]:
+        """Return the doubted members that this leader has yet to ask."""
+        return self.known() - self.view.trusted - {*self.latest.responded, *self.latest.silent}
 
     @handles(Code.EXCHANGE_FACTS, at=HandledBy.LEADER, requires=[SERVERS])
     async def answer(self, connection: Connection, command: Command) -> None:
@@ -178,8 +177,10 @@ class Rounds(Service):
         await self._peers.hear(message.status)
         if not rules.is_foreign(self._peers.status(), message.status):
             await self._receive(message)
+            self._end_silence(message.status.name)
         await self._context.raft.read_barrier()
-        connection.reply(command, body=encode_body(await self._message()))
+        vouched = list(filter(self.view.can_vouch_for, message.doubted))
+        connection.reply(command, body=encode_body(await self._message(vouched=vouched)))
 
     def on_serving(self, term: int) -> None:
         """Forget the rounds of earlier terms."""
@@ -221,10 +222,12 @@ class Rounds(Service):
                 await view.store(name, {})
         return set(directory.listed) - view.forgotten
 
-    async def _message(self) -> FactsMessage:
+    async def _message(
+        self, doubted: Collection[str] = (), vouched: Collection[str] = ()
+    ) -> FactsMessage:
         """The status is read last: the facts are compared with that copy, or an earlier one."""
         position, facts = self.own.position(), await self.own.unreported()
-        return FactsMessage(self._peers.status(), position, facts)
+        return FactsMessage(self._peers.status(), position, facts, sorted(doubted), sorted(vouched))
 
     async def _ask(self, name: str, message: FactsMessage, timeout_s: float, found: Round) -> None:
         now_s = self._context.clock.monotonic
@@ -234,6 +237,7 @@ class Rounds(Service):
                 if (left_s := deadline_s - now_s()) > 0:
                     if not await self._exchange(name, message, left_s):
                         found.older.add(name)
+                    self._end_silence(name)
                     return found.responded.add(name)
             except FATAL_ERRORS:
                 raise
@@ -241,6 +245,12 @@ class Rounds(Service):
                 reason = str(error)
         found.silent[name] = reason
         return None
+
+    def _end_silence(self, name: str) -> None:
+        """Look again for what can be adopted only from a member that responds."""
+        if self.latest.silent.pop(name, None) is not None:
+            self.latest.responded.add(name)
+            self.own.notify({EVERY_TOPIC})
 
     async def _exchange(self, name: str, message: FactsMessage, timeout_s: float) -> bool:
         """Store a member's facts. Return False if they had to be derived from its metadata."""
@@ -253,8 +263,10 @@ class Rounds(Service):
                 await self._receive(response, replaces=stored)
                 return True
         body = await self._others.call(name, Code.GET_METADATA, None, timeout_s=timeout_s)
+        derived = encode_body(facts_in(decode_body(body, Metadata)))
+        facts = decode_body(derived, dict[TopicKey, Facts])  # as the replicas will
         async with self._storing[name]:
-            await self.view.store(name, facts_in(decode_body(body, Metadata)))
+            await self.view.store(name, facts)
         return False
 
     async def _receive(self, message: FactsMessage, replaces: object = None) -> None:
@@ -272,6 +284,8 @@ class Rounds(Service):
                 await self.view.store(name, message.facts)
                 self._positions[name] = message.position
         self.view.forgotten.discard(name)
+        is_informed = message.status.state is not MemberState.FORGOTTEN
+        self.view.trust([name, *(message.vouched if is_informed else ())])
 
     def _record_bindings(self, topics: Collection[str]) -> None:
         if topics:
@@ -293,7 +307,7 @@ def facts_in(metadata: Metadata) -> dict[str, Facts]:
         topic.name: Facts(
             topic_id=topic.topic_id or 1,
             settings=Settings(**asdict(topic)),
-            groups=metadata.consumers.get(topic.name, []),
+            groups=list(filter(is_storable, metadata.consumers.get(topic.name, ()))),
             filters=metadata.filters.get(topic.name, {}),
             bindings=dict.fromkeys(routed[topic.name]),
         )

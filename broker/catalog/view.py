@@ -2,11 +2,15 @@
 
 The *view* is the copy of the catalog, and the unreported facts that members have stated directly.
 Those are stored in the log too, unless the feature level is too low for the catalog.
+
+A broker group misses what happens while it has no leader, and the owner may have missed it too. So
+a leader *doubts* each member until it has heard from it, or from a member that vouches for it. It
+inherits the trust of a leader that it has seen a moment ago.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from itertools import batched
 from typing import Final
 
@@ -17,13 +21,14 @@ from broker.catalog.peers import LEVEL, Peers
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.replicated import catalog_topics as table
-from broker.replicated.catalog_commands import StoreStated
+from broker.replicated.catalog_commands import StoreStated, StoreTrusted
 from broker.scheduling.time_slices import paced
 from broker.service import Service
 from dledger.model import TopicConfig
 from dledger.topic_facts import CREATION, PARENT_CREATION, Facts
 
 TOPICS_PER_ENTRY: Final = 100
+ELECTION_S: Final = 10.0  # a longer time without a leader is an outage
 
 
 def config_of(topic: str, facts: Facts) -> TopicConfig:
@@ -41,6 +46,7 @@ class TopicView(Service):
 
     Attributes:
         forgotten: The members that the nameservers state to be forgotten. Their facts are ignored.
+        trusted: The members that this leader does not doubt.
     """
 
     def __init__(self, context: BrokerContext, peers: Peers, own: OwnFacts) -> None:
@@ -49,6 +55,9 @@ class TopicView(Service):
         self._own = own
         self.forgotten: set[str] = set()
         self._stated: dict[str, dict[str, Facts]] = {}  # by member and topic
+        self.trusted: set[str] = set()
+        self._led_term: tuple[int, int] | None = None  # the generation and term of the known leader
+        self._ended_s: dict[tuple[int, int], float] = {}  # when recent terms lost their leader
 
     def stating_members(self) -> set[str]:
         """Return the members that have unreported facts here."""
@@ -82,8 +91,29 @@ class TopicView(Service):
         return {group for facts in self.of(topic).values() for group in facts.groups}
 
     def is_known(self, name: str) -> bool:
-        """Return whether a member has stated all its facts. One of an older version never does."""
-        return self.of_member(name, table.COMPLETE).is_complete
+        """Return whether the view has all facts of a member. Never so for an older version."""
+        return name in self.trusted and self.of_member(name, table.COMPLETE).is_complete
+
+    def can_vouch_for(self, name: str) -> bool:
+        """Return whether the copy alone has all facts of a member."""
+        rows = self._context.store.rows
+        return self.is_known(name) and all(
+            self.of_member(name, topic).is_like(table.reported_by(rows, topic, name) or Facts())
+            for topic in self._stated.get(name, ())
+        )
+
+    def trust(self, names: Collection[str]) -> None:
+        """End the doubt about members."""
+        if not self.trusted.issuperset(names):
+            self.trusted.update(names)
+            self._own.notify({table.COMPLETE})
+
+    async def store_trusted(self) -> None:
+        """Pass the trust on to the next leader. Raises like `RaftNode.submit`."""
+        store, term = self._context.store, (self._peers.generation(), self._context.raft.term)
+        trusted = table.Trusted(term, tuple(sorted(self.trusted)))
+        if self.trusted and store.level >= LEVEL and trusted != table.read_trusted(store.rows):
+            await self._peers.commit(StoreTrusted(trusted))
 
     def may_hold(self, name: str, topic: str) -> bool:
         """Return whether a member has a topic, is creating it, or has not stated its topics."""
@@ -116,8 +146,21 @@ class TopicView(Service):
         self._own.note(changes)
 
     def on_serving(self, term: int) -> None:
-        """Load the stated facts."""
+        """Load the stated facts, and the former leader's trust unless there was an outage."""
+        stored = table.read_trusted(self._context.store.rows)
+        self.trusted = set(stored.members if stored.term in self._just_ended() else ())
         self._stated, self.forgotten = table.read_stated(self._context.store.rows), set()
+
+    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
+        """Record the end of the former leader's term."""
+        self._ended_s = self._just_ended()
+        if self._led_term is not None:
+            self._ended_s[self._led_term] = self._context.clock.monotonic()
+        self._led_term = (self._peers.generation(), term) if leader_id else None
+
+    def _just_ended(self) -> dict[tuple[int, int], float]:
+        since_s = self._context.clock.monotonic() - ELECTION_S
+        return {term: at_s for term, at_s in self._ended_s.items() if at_s > since_s}
 
 
 def _later(stated: Facts, reported: Facts | None) -> Facts:

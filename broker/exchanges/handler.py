@@ -174,8 +174,7 @@ class BindingHandlers:
             facts = view.of_member(name, source.name)
             rules, is_silent = facts.bindings.get(queue, []), name in asked.silent
             if is_silent:
-                is_doubted = self._rounds.may_be_outdated() or not view.is_known(name)
-                if is_doubted or rules is None or queue in facts.changing_queues:
+                if not view.is_known(name) or rules is None or queue in facts.changing_queues:
                     raise _outage_error(source, queue, name)
                 if not view.may_hold(name, source.name):
                     continue

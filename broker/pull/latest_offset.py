@@ -148,13 +148,11 @@ class SubscriptionTimeHandlers:
         is kept until consumed, and is ignored in others.
         """
         silent = (name for name, report in reports.items() if report is None)
-        if is_kept(self._context, topic) and any(self._may_hold(name, topic) for name in silent):
+        view = self._rounds.view
+        if is_kept(self._context, topic) and any(view.may_hold(name, topic) for name in silent):
             return BEFORE_ALL_MS
         times = (report.first_ms for report in reports.values() if report)
         return min(filter(None, times), default=None)
-
-    def _may_hold(self, name: str, topic: str) -> bool:
-        return self._rounds.may_be_outdated() or self._rounds.view.may_hold(name, topic)
 
     def _report(self, group: str, topic: str) -> _Report:
         context = self._context

@@ -14,7 +14,7 @@ from broker.replicated import catalog_table as table
 from broker.replicated import catalog_topics, fence, users
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.catalog_table import Local, Slot
-from dledger.catalog import NO_EPOCH, Change, Epoch, Outcome, Page, Row, Version
+from dledger.catalog import NO_EPOCH, Change, Count, Epoch, Outcome, Page, Row, Version
 from dledger.topic_facts import Facts
 from store.state.feature_tables import RowChanges
 from store.state.write_batch import WriteBatch
@@ -29,6 +29,7 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     catalog_id: Epoch
     epoch: Epoch
+    wall_ms: Count = 0
 
 
 class BeginEpoch(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -77,6 +78,12 @@ class StoreStated(msgspec.Struct, frozen=True, array_like=True, tag=8):
     changes: dict[str, Facts | None]
 
 
+class StoreTrusted(msgspec.Struct, frozen=True, array_like=True, tag=9):
+    """Store the members that the leader does not doubt. Result: True."""
+
+    trusted: catalog_topics.Trusted
+
+
 Step = (
     Promise
     | BeginEpoch
@@ -86,6 +93,7 @@ Step = (
     | LeaveCatalog
     | FollowAccess
     | StoreStated
+    | StoreTrusted
 )
 
 
@@ -129,9 +137,13 @@ def _apply_step(rows: RowChanges, local: Local, step: Step) -> int:
         case StoreStated():
             catalog_topics.put_stated(rows, step.member, step.changes)
             return True
+        case StoreTrusted():
+            catalog_topics.put_trusted(rows, step.trusted)
+            return True
 
 
 def _promise(local: Local, step: Promise) -> bool:
+    local.joined_ms = local.joined_ms or step.wall_ms
     if local.catalog_id == NO_EPOCH:
         local.catalog_id = step.catalog_id
     elif step.catalog_id not in (NO_EPOCH, local.catalog_id):

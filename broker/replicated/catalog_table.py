@@ -54,13 +54,14 @@ class Slot(msgspec.Struct, array_like=True):
 
 
 class Local(msgspec.Struct, array_like=True):
-    """What only this broker group stores. See `Status` for the attributes."""
+    """What only this broker group stores. See `Status` and `Facts` for the attributes."""
 
     catalog_id: Epoch = NO_EPOCH
     promise: Epoch = NO_EPOCH
     is_owner: bool = False
     copy: Slot = msgspec.field(default_factory=lambda: Slot(0))
     spare: Slot = msgspec.field(default_factory=lambda: Slot(1))
+    joined_ms: int = 0
 
 
 _decode_local = msgspec.msgpack.Decoder(Local).decode

@@ -6,6 +6,7 @@
 Beside the copy, each broker group stores the unreported facts that other members have stated:
 
     "s", topic, "/", member      -> msgpack `Facts`, as a row in `catalog`
+    "t"                          -> msgpack `Trusted`, as a row in `catalog`
 
 A member reports the row of the topic `COMPLETE` after all others. A catalog with a single member
 has none of these rows. Retry topics and reserved topics are local, and have none either.
@@ -16,18 +17,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from msgspec.msgpack import Decoder, encode
+from msgspec import DecodeError, convert
+from msgspec.msgpack import Decoder, decode, encode
 
 from broker.replicated.catalog_table import KEY_BYTES_MAX, Rows, key_pages, read_row, read_rows
 from dledger.catalog import Version
-from dledger.topic_facts import Facts
+from dledger.errors import InvalidParameterError
+from dledger.topic_facts import Facts, TopicKey
 from store.state.feature_tables import CATALOG, RowChanges
 
 FACTS: Final = "topic/"
 HOLDERS: Final = "holders/"
 COMPLETE: Final = ""
 EVERY_TOPIC: Final = "/"  # among the changed topics, after the whole copy was replaced
-_STATED: Final = b"s"
+_STATED, _TRUSTED = b"s", b"t"
 
 # By holder: its generation and the topic's ID there. A restore or a new creation changes them.
 type Holdings = dict[str, tuple[int, int]]
@@ -41,6 +44,13 @@ class Holders(NamedTuple):
 
     holdings: Holdings
     version: Version
+
+
+class Trusted(NamedTuple):
+    """The members that a leader has not doubted, and its generation and term."""
+
+    term: tuple[int, int] = (0, 0)
+    members: tuple[str, ...] = ()
 
 
 def holders_of(rows: Rows, topic: str) -> Holders:
@@ -84,6 +94,29 @@ def put_stated(rows: RowChanges, member: str, changes: Mapping[str, Facts | None
             rows.delete(CATALOG, key)
         else:
             rows.put(CATALOG, key, encode(facts))
+
+
+def read_trusted(rows: Rows) -> Trusted:
+    """Return what the latest leader has stored with `put_trusted`."""
+    raw = rows.get(CATALOG, _TRUSTED)
+    return Trusted() if raw is None else decode(raw, type=Trusted)
+
+
+def put_trusted(rows: RowChanges, trusted: Trusted) -> None:
+    """Store the members that the leader does not doubt."""
+    rows.put(CATALOG, _TRUSTED, encode(trusted))
+
+
+def check_rows(values: Mapping[str, bytes | None]) -> None:
+    """Raise `InvalidParameterError` if a row about a topic is unreadable."""
+    for key, value in values.items():
+        try:
+            if key.startswith(FACTS):
+                convert(split_key(key)[0], TopicKey)
+            if value is not None and key.startswith((FACTS, HOLDERS)):
+                (decode_facts if key.startswith(FACTS) else _decode_holdings)(value)
+        except (DecodeError, ValueError) as error:
+            raise InvalidParameterError(f"the row {key[:80]!r} is invalid: {error}") from None
 
 
 def key_of(topic: str, member: str) -> str:

@@ -252,7 +252,7 @@ class TopicChanges:
 
         bounds = (self._context.store.queue_bounds(topic.topic_id, at) for at in queue_ids)
         if are_consumed() and any(low < high for low, high in bounds):
-            await self._elsewhere.confirm([topic.name])
+            return topic.name not in await self._elsewhere.confirm([topic.name]) and are_consumed()
         return are_consumed()
 
     def _is_quiet(self, topic: TopicConfig, queue_ids: range) -> bool:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from dledger.catalog import Change, Count, MemberState, Outcome, Page, Status, Version
-from dledger.topic_facts import Facts
+from dledger.topic_facts import Facts, TopicKey
 
 
 class StatusRequest(Struct, frozen=True):
@@ -39,10 +37,14 @@ class FactsMessage(StatusRequest, frozen=True):
     Attributes:
         position: Orders the messages of one member.
         facts: By topic, those that the sender's copy lacks.
+        doubted: In a request, the members whose facts the sender's view may lack.
+        vouched: In a response, those of them about which the sender knows no more than its copy.
     """
 
     position: tuple[Count, Count]
-    facts: dict[Annotated[str, Meta(max_length=255, pattern="^[^/]*$")], Facts]
+    facts: dict[TopicKey, Facts]
+    doubted: list[str] = []
+    vouched: list[str] = []
 
 
 class Response(Struct, frozen=True):

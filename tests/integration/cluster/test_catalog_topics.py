@@ -1,24 +1,31 @@
 """The topics in the catalog, with real brokers on virtual time."""
 
 import asyncio
+import shutil
 from collections import Counter
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.msgpack import encode
+from msgspec.structs import replace
 
 from broker import other_groups
-from broker.replicated import topic_groups
+from broker.catalog import directory, reporter
+from broker.replicated import catalog_commands, topic_groups
 from broker.replicated.catalog_table import read_row
 from broker.replicated.catalog_topics import holders_of, key_of, reported
 from broker.replicated.commands import encode_entry
-from dledger.catalog import Change, Outcome
+from dledger.catalog import NO_VERSION, Change, Outcome, Page, Row, Status
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
+from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import topic_header
+from dledger.remoting.bodies.catalog import FactsMessage, Response
+from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.headers import to_ext
-from dledger.topic_facts import Facts
+from dledger.topic_facts import Facts, Settings
 from tests.support.broker_groups import broker_groups
 from tests.support.brokers import TestClient
 from tests.support.rounds import as_earlier_release
@@ -38,9 +45,9 @@ async def ask(groups, name, request):
         await client.close()
 
 
-async def create(groups, name, topic, attributes=""):
+async def create(groups, name, topic, attributes="", force=False):
     config = TopicConfig(name=topic, read_queue_count=1, write_queue_count=1)
-    header = to_ext(topic_header(config, attributes))
+    header = to_ext(replace(topic_header(config, attributes), force=force))
     response = await ask(groups, name, lambda it: it.call(Code.UPDATE_AND_CREATE_TOPIC, header))
     assert response.code == 0, response.remark
 
@@ -53,6 +60,11 @@ async def commit(groups, name, topic, group, offset=0):
     header = {"consumerGroup": group, "topic": topic, "queueId": 0, "commitOffset": offset}
     response = await ask(groups, name, lambda it: it.call(Code.UPDATE_CONSUMER_OFFSET, header))
     assert response.code == 0, response.remark
+
+
+async def subscribe(groups, name, topic, group):
+    subscription = topic_groups.ChangeTopicGroups([(topic, group)])
+    await (await groups.leader(name)).raft.submit(encode_entry(subscription))
 
 
 async def holders(groups, name, topic, expected):
@@ -170,8 +182,7 @@ async def test_a_silent_member_stops_only_the_topics_that_it_has(tmp_path, silen
         assert await may_delete(groups, C, "own-kept")
         assert await may_delete(groups, C, "own-plain")
         assert not await may_delete(groups, C, "shared-kept")
-        # After a restart, only the owner can say whether it has been marked as kept meanwhile.
-        assert await may_delete(groups, C, "shared-plain") == (silent != A or not restarts)
+        assert await may_delete(groups, C, "shared-plain")
         await create(groups, C, "new")
         with pytest.raises(AssertionError, match=f"{silent} may have it"):
             await create(groups, C, "theirs")
@@ -201,6 +212,7 @@ async def test_a_topic_from_an_outdated_copy_waits_for_every_silent_member(tmp_p
         await commit(groups, A, "t", "slow")
         await groups.stop(A)
         await groups.start(B)
+        await create(groups, B, "t", KEPT, force=True)
         await fill(groups, B, "t")
         assert not await may_delete(groups, B, "t")
 
@@ -213,8 +225,7 @@ async def test_a_subscription_in_a_member_without_the_topic_needs_no_owner(tmp_p
         await asyncio.sleep(15)
         await groups.stop(A)
         assert await may_delete(groups, C, "t")
-        subscription = topic_groups.ChangeTopicGroups([("t", "slow")])
-        await (await groups.leader(B)).raft.submit(encode_entry(subscription))
+        await subscribe(groups, B, "t", "slow")
         if not stays:
             await asyncio.sleep(30)
             await groups.stop(B)
@@ -271,3 +282,158 @@ async def test_idle_members_with_topics_only_wait_for_the_owner(tmp_path, monkey
         await asyncio.sleep(120)
         assert counts[Code.FETCH_CATALOG]
         assert counts[Code.EXCHANGE_FACTS] == counts[Code.CHANGE_CATALOG] == 0
+
+
+# --- doubts -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("owner", ["stays", "falls", "returns"])
+async def test_a_member_doubts_what_it_knew_before_its_outage(tmp_path, owner):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        await groups.owner()
+        await fill(groups, C, "kept")
+        await fill(groups, C, "plain", "")
+        await asyncio.sleep(15)
+        await groups.stop(C, *[A] * (owner == "returns"))
+        await subscribe(groups, B, "kept", "slow")
+        await create(groups, B, "plain", KEPT, force=True)
+        await create(groups, B, "theirs")
+        await asyncio.sleep(15)
+        await groups.stop(B, *[A] * (owner == "falls"))
+        await groups.start(C, *[A] * (owner == "returns"))
+        await asyncio.sleep(15)
+        assert not await may_delete(groups, C, "kept")
+        assert not await may_delete(groups, C, "plain")
+        with pytest.raises(AssertionError, match="may have it"):
+            await create(groups, C, "theirs")
+
+
+async def test_nobody_vouches_for_a_member_whose_facts_are_unreported(tmp_path):
+    async with broker_groups(tmp_path, A, B, C, D := "broker-d") as groups:
+        await groups.owner()
+        await fill(groups, C, "t")
+        await asyncio.sleep(15)
+        await groups.stop(A, C)
+        await subscribe(groups, B, "t", "slow")
+        await asyncio.sleep(15)
+        await groups.stop(B)
+        await groups.start(C)
+        assert not await may_delete(groups, C, "t")
+        assert (await groups.leader(C))._services.other_holders.view.trusted == {A, D}
+
+
+@pytest.mark.parametrize("outage", ["none", "of all", "of two"])
+async def test_a_new_leader_inherits_both_trust_and_doubt(tmp_path, outage):
+    async with broker_groups(tmp_path, A) as groups:
+        await groups.start(B, replicas=3)
+        await groups.owner()
+        await fill(groups, B, "t", "")
+        await asyncio.sleep(15)
+        await groups.stop(A)
+        if outage == "of all":
+            await groups.stop(B)
+        elif outage == "of two":
+            await groups.kill_leader(B)
+            await groups.kill_leader(B)
+        await asyncio.sleep(15)
+        for _ in range(3):
+            await groups.start(B)
+            await asyncio.sleep(5)
+            assert await may_delete(groups, B, "t") == (outage == "none")
+            await groups.kill_leader(B)
+
+
+async def test_a_sole_member_deletes_nothing_until_it_has_read_the_list(tmp_path, monkeypatch):
+    async with broker_groups(tmp_path, A) as groups:
+        await groups.owner()
+        await fill(groups, A, "t")
+        with monkeypatch.context() as patch:
+            patch.setattr(directory, "_read", lambda _: asyncio.sleep(0, directory.Directory()))
+            assert await may_delete(groups, A, "t")
+            await restart(groups, A)
+            assert not await may_delete(groups, A, "t")
+        assert await may_delete(groups, A, "t")
+
+
+async def test_a_member_that_has_lost_its_data_releases_nothing(tmp_path):
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        await fill(groups, A, "t")
+        await create(groups, B, "t")
+        await commit(groups, B, "t", "slow")
+        await asyncio.sleep(15)
+        await groups.stop(B)
+        shutil.rmtree(tmp_path / f"{B}-0")
+        await groups.start(B)
+        await holders(groups, A, "t", [A])
+        assert not await may_delete(groups, A, "t")
+
+
+async def test_what_a_silent_member_has_is_adopted_when_it_returns(tmp_path):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        await groups.owner()
+        await groups.stop(C)
+        await create(groups, B, "%DLQ%g")
+        await commit(groups, B, "%DLQ%g", "audit")
+        await asyncio.sleep(15)
+        await groups.stop(B)
+        await groups.start(C)
+        await asyncio.sleep(15)
+        await groups.start(B)
+        store = (await groups.leader(C)).store
+        await until(lambda: store.topic("%DLQ%g"))
+
+
+async def test_a_full_catalog_hides_no_subscription_and_is_not_flooded(tmp_path, monkeypatch):
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        await fill(groups, B, "t")
+        await asyncio.sleep(15)
+        with monkeypatch.context() as patch:
+            patch.setattr(catalog_commands, "SIZE_BYTES_MAX", 0)
+            await subscribe(groups, A, "t", "slow")
+            store = (await groups.leader(A)).store
+            before = store.applied_index
+            await asyncio.sleep(15)
+            assert store.applied_index - before < 10
+            assert "slow" in (await groups.leader(B))._services.other_holders.view.groups("t")
+        await asyncio.sleep(reporter.FULL_S)
+        assert reported(store.rows, "t")[A].groups == ["slow"]
+
+
+async def test_a_member_does_not_copy_an_unreadable_row(tmp_path):
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        await asyncio.sleep(5)
+        catalog, key = await groups.catalog(B), key_of("t", C)
+        page = Page(NO_VERSION, 0, [Row(key, b"\xc1")], True, NO_VERSION, 0)
+        owner = await groups.status(A)
+        greater = replace(owner, version=replace(owner.version, sequence=1 << 40))
+        catalog.copier._request = AsyncMock(return_value=Response(greater, page))
+        with pytest.raises(DLedgerError, match="is invalid"):
+            await catalog.copier.fetch(A)
+
+
+LONG = "\N{SNOWMAN}" * 255
+
+
+@pytest.mark.parametrize(
+    ("name", "topic", "facts"),
+    [
+        (LONG, "t", Facts(topic_id=1)),
+        ("", "t", Facts(topic_id=1)),
+        (B, LONG, Facts(topic_id=1)),
+        (B, "t", Facts(groups=[LONG])),
+        (B, "t", Facts(filters={LONG: [("TAG", "a")]})),
+        (B, "t", Facts(topic_id=1, bindings={LONG: [BindingRule("fanout", "")]})),
+        (B, "t", Facts(was_deleted=True, settings=Settings(name="t", read_queue_count=-1))),
+    ],
+    ids=["member", "no member", "topic", "group", "filter", "queue", "settings"],
+)
+async def test_malformed_facts_are_refused(tmp_path, name, topic, facts):
+    async with broker_groups(tmp_path, A) as groups:
+        body = encode_body(FactsMessage(Status(name=name), (0, 1), {topic: facts}))
+        header = {"brokerName": A}
+        response = await ask(groups, A, lambda it: it.call(Code.EXCHANGE_FACTS, header, body))
+        assert "malformed" in response.remark
+        await fill(groups, A, "t")

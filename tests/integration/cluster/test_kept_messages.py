@@ -1309,9 +1309,11 @@ def test_a_broker_group_that_is_too_old_to_report_counts_as_silent(scene, monkey
     async def too_old(*_arguments, **_more):
         raise others.OlderVersionError("an older version (test)")
 
+    async def held(broker):
+        broker._services.other_holders.view.trusted.clear()  # as after a start
+        return await confirm_all(broker)
+
     scene.create("held", keep_until_consumed=True)
     scene.cluster.create_topic("unmarked", queue_count=1, groups=["broker-a"])
-    view = sys.modules[f"{server_loader.__name__}.broker.catalog.view"]
-    monkeypatch.setattr(view.TopicView, "is_known", lambda *_: False)  # it has never reported
     monkeypatch.setattr(others.OtherGroups, "call", too_old)
-    assert {"held", "unmarked"} & scene.on_loop("broker-a", confirm_all) == {"held", "unmarked"}
+    assert {"held", "unmarked"} & scene.on_loop("broker-a", held) == {"held", "unmarked"}

@@ -59,7 +59,7 @@ def test_a_topic_that_an_unavailable_broker_group_may_have_is_not_created(is_col
             cluster.stop("broker-b-0")
             cluster.restart("broker-b-0")
         wait_until(lambda: "plain" not in admin.topics() and "TBW102" in admin.topics())
-        for topic in ("plain", "parent"):
+        for topic in ("plain", "parent", *["new"] * is_cold):
             for attempt in (send, create):
                 with pytest.raises(DLedgerError, match="broker-a may have it"):
                     attempt(cluster, topic)
@@ -68,6 +68,9 @@ def test_a_topic_that_an_unavailable_broker_group_may_have_is_not_created(is_col
         place = ["--nameserver", cluster.nameserver]
         run(["topic", "create", "forced", "--force", "--broker-group", "broker-b", *place])
         assert send(cluster, "forced") == "broker-b" and "forced" in admin.topics()
+        if is_cold:
+            cluster.restart("broker-a-0")
+            cluster.wait_until_serving()
         send(cluster, "new")
 
 
