@@ -406,10 +406,6 @@ class Operator:
                 if is_cancelled:  # the other broker group lacks the room
                     await join(admin, name, self._report, topics=True)
 
-        async def forget() -> None:
-            async with self._command(needs_all=False) as admin:
-                await admin.forget(name)
-
         if step.is_contested:
             await self._operate("retire", partial(self._move_both_ways, name), broker_name=name)
         await self._operate("retire", retire, broker_name=name)
@@ -418,7 +414,11 @@ class Operator:
         await cluster.take_census()
         cluster.censuses[name].record_retirement()
         cluster.stop_broker_group(name)
-        await self._repeat(forget)
+        await self._repeat(partial(self._forget, name))
+
+    async def _forget(self, name: str) -> None:
+        async with self._command(needs_all=False) as admin:
+            await admin.forget(name)
 
     @_run.register
     async def _move_catalog(self, step: steps.MoveCatalog) -> None:
@@ -525,6 +525,8 @@ class Operator:
             self._senders.restart()
             await cluster.start_restored(ends)
             operation.done_s = journal.now()
+        for name in sorted(cluster.worlds.keys() - cluster.running.keys()):  # as the manual says
+            await self._repeat(partial(self._forget, name))
 
     def _running_groups(self) -> set[str]:
         return {name for name, each in self._members.items() if any(it.is_running for it in each)}
