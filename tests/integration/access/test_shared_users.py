@@ -11,6 +11,7 @@ from broker.catalog import access
 from broker.catalog.service import Catalog
 from broker.replicated.catalog_commands import UpdateCatalog, WriteRows
 from broker.replicated.catalog_table import read_rows
+from broker.replicated.catalog_topics import COMPLETE, reported_by
 from broker.replicated.feature_levels import NEWEST, Level
 from broker.replicated.teams import read_teams
 from broker.replicated.users import is_following, own_rows
@@ -120,6 +121,8 @@ async def test_a_change_that_is_sent_to_eight_broker_groups_is_made_once(
     async with cluster(tmp_path, *EIGHT, **secure) as groups:
         people, teams, records = groups.admin.users(), groups.admin.teams(), []
         monkeypatch.setattr(Audit, "changed", lambda *args, **_: records.append(args[-1]))
+        owned = await rows(groups, A)  # the first reports change the catalog too
+        await until(lambda: all(reported_by(owned, COMPLETE, name) for name in EIGHT))
         for change in (
             lambda: people.create("bob", OLD),
             lambda: people.grant("bob", [SEND]),
