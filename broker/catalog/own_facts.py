@@ -144,7 +144,8 @@ class OwnFacts(Service):
     def note(self, topics: Iterable[str]) -> None:
         """Record that facts about topics may have changed."""
         if changed := set(topics):
-            self._unchecked |= changed
+            if EVERY_TOPIC not in self._unchecked:
+                self._unchecked |= changed
             if len(self._unchecked) > _UNCHECKED_MAX:  # a sole member never checks them
                 self._unchecked = {EVERY_TOPIC}
             self.notify(changed)

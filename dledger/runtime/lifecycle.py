@@ -6,6 +6,7 @@ import asyncio
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -137,6 +138,11 @@ class LoopEnd:
         generator, self._generator = self._generator, None
         if generator is not None:
             await generator.aclose()
+
+    def forked(self) -> None:
+        """Remove the hook in a forked child, whose copy of the loop would never finalize it."""
+        with suppress(StopIteration):
+            self.disarm().send(None)  # without a cleanup, it ends at once
 
     async def _wait(self) -> AsyncGenerator[None]:
         try:

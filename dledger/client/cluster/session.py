@@ -236,6 +236,8 @@ class ClientSession:
             self._closed = True
             self._closed_reason = f"the client is not usable here: {forks.USED_AFTER_FORK}"
             self.remoting.forked()
+            if self._loop_end is not None:
+                self._loop_end.forked()
 
     # --- routes -------------------------------------------------------------------------------
 

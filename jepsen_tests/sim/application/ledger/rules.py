@@ -156,7 +156,11 @@ def _copies_max(journal: Journal, sent: Sent, copies: list[Copy]) -> float:
 def _split_switches(journal: Journal, sent: Sent, copies: list[Copy]) -> int:
     """Count the forced switches that can keep an output and lose its input's acknowledgement."""
     inputs = journal.originals(journal.sent[sent.input_id]) if sent.input_id else []
-    if all(it.position.broker_name == copies[0].position.broker_name for it in inputs):
+    # A recovered input can have a kept retry in another broker group, which lacks the input's id.
+    is_repeatable = not (sent.has_varying_ids and any(it.is_recovered for it in inputs))
+    if is_repeatable and all(
+        it.position.broker_name == copies[0].position.broker_name for it in inputs
+    ):
         return 0
     return len(journal.find(*TRUNCATING, during=(sent.begin_s, copies[-1].seen_s)))
 
