@@ -62,7 +62,8 @@ async def pull(cluster):
 
 def left():
     gc.collect()
-    return [found for found in gc.get_objects() if isinstance(found, (ClientSession, ProcessQueue))]
+    # `isinstance` would evaluate lazy proxies, such as the settings of Django.
+    return [it for it in gc.get_objects() if issubclass(type(it), (ClientSession, ProcessQueue))]
 
 
 @pytest.mark.parametrize("use", [run_handler, iterate, poll, close_early, send, list_topics, pull])
