@@ -250,10 +250,12 @@ class TopicChanges:
             groups = self._readers(topic.name)
             return all(self._is_consumed(topic, queue_id, groups) for queue_id in queue_ids)
 
+        if not are_consumed():
+            return False
         bounds = (self._context.store.queue_bounds(topic.topic_id, at) for at in queue_ids)
-        if are_consumed() and any(low < high for low, high in bounds):
-            return topic.name not in await self._elsewhere.confirm([topic.name]) and are_consumed()
-        return are_consumed()
+        if not any(low < high for low, high in bounds):
+            return True
+        return topic.name not in await self._elsewhere.confirm([topic.name]) and are_consumed()
 
     def _is_quiet(self, topic: TopicConfig, queue_ids: range) -> bool:
         """Return whether the queues were never written or have been idle for `QUIET_S`."""
