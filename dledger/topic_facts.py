@@ -32,6 +32,7 @@ class Facts(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         position: Orders the statements of one member.
+        leader_ms: When the leader that made the statement began to serve.
         generation: The time of the member's latest restore or forced switch, or 0.
         topic_id: The topic's ID there, or 0 if the member does not have it.
         settings: Those that it has, or had at its deletion. None stands for the defaults.
@@ -41,10 +42,11 @@ class Facts(Struct, frozen=True, kw_only=True, omit_defaults=True):
         was_deleted, deleted_ms: Whether it was ever deleted there, and when, if it is missing.
         intents: What the member is about to change.
         is_complete: In a row of its own: the member has stated all its facts.
-        joined_ms: In that row: when it first joined a catalog. It changes if all data is lost.
+        joined_ms: In that row: when it first joined a catalog. It grows if data is lost.
     """
 
     position: tuple[Count, Count] = (0, 0)
+    leader_ms: Count = 0
     generation: Count = 0
     topic_id: Count = 0
     settings: Settings | None = None
@@ -63,5 +65,5 @@ class Facts(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return set(self.intents) - {CREATION, PARENT_CREATION}
 
     def is_like(self, other: Facts) -> bool:
-        """Return whether two statements differ only in their position."""
-        return self == replace(other, position=self.position)
+        """Return whether two statements differ only in their position and leader."""
+        return self == replace(other, position=self.position, leader_ms=self.leader_ms)

@@ -47,6 +47,8 @@ class OwnFacts(Service):
         self._unchecked = {EVERY_TOPIC}  # includes all that are unreported
         self._scanning = asyncio.Lock()
         self._intents: dict[str, Counter[str]] = {}
+        self._leader_ms, self._first_position = 0, (0, 0)  # when this leader began to serve
+        self._has_lost_entries = False
 
     def is_shared(self, topic: str) -> bool:
         """Return whether members state facts about a topic."""
@@ -71,17 +73,35 @@ class OwnFacts(Service):
                     raise
                 self._unchecked |= topics
         self._unchecked.update(context.unrecorded_subscriptions)
-        async for topic in paced(sorted(self._unchecked - {EVERY_TOPIC}, reverse=True)):
+        async for topic in paced(
+            sorted(self._unchecked - {EVERY_TOPIC} | {COMPLETE}, reverse=True)
+        ):
             known = catalog_topics.reported_by(
                 context.store.rows, topic, context.config.broker_name
             )
             facts, known = self.describe(topic), known or Facts()
+            if not {*known.groups} <= {*facts.groups} and self._is_from_lost_entries(known):
+                self._has_lost_entries = True
             if not facts.is_like(known) or topic in self.in_flight:
                 # A member that has lost its data must still supersede its rows.
-                found[topic] = replace(facts, position=max(self.position(), known.position))
+                position = max(self.position(), known.position)
+                found[topic] = replace(facts, position=position, leader_ms=self._leader_ms)
             else:
                 self._unchecked.discard(topic)
         return found
+
+    def _is_from_lost_entries(self, known: Facts) -> bool:
+        """Return whether another leader has stated facts at a position of this leader's term."""
+        return known.position >= self._first_position and known.leader_ms != self._leader_ms
+
+    def _joined_ms(self) -> int:
+        """Join anew after a loss, so that no member mistakes lost groups for released ones."""
+        rows, name = self._context.store.rows, self._context.config.broker_name
+        known = catalog_topics.reported_by(rows, COMPLETE, name) or Facts()
+        joined_ms = max(read_local(rows).joined_ms, known.joined_ms)
+        if self._has_lost_entries and known.leader_ms != self._leader_ms:
+            return max(joined_ms + 1, self._leader_ms)
+        return joined_ms
 
     async def all_topics(self) -> set[str]:
         """Return every topic about which this member or the copy may have facts."""
@@ -97,7 +117,7 @@ class OwnFacts(Service):
         """Return this member's facts about a topic, which it need not have."""
         context, rows = self._context, self._context.store.rows
         if topic == COMPLETE:
-            joined_ms = read_local(rows).joined_ms
+            joined_ms = self._joined_ms()
             return Facts(generation=self._peers.generation(), is_complete=True, joined_ms=joined_ms)
         if not self.is_shared(topic):
             return Facts()
@@ -157,7 +177,8 @@ class OwnFacts(Service):
 
     def on_serving(self, term: int) -> None:
         """Compare all facts with the copy."""
-        self._unchecked = set()
+        self._leader_ms, self._first_position = self._context.clock.wall_ms(), self.position()
+        self._has_lost_entries, self._unchecked = False, set()
         self.note([EVERY_TOPIC])
 
     def on_applied(self, effects: AppliedEffects) -> None:

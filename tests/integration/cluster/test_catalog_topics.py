@@ -233,7 +233,8 @@ async def test_a_subscription_in_a_member_without_the_topic_needs_no_owner(tmp_p
         assert (await groups.leader(C)).store.consumer_offset("slow", "t", 0) == 0
 
 
-async def test_a_release_elsewhere_arrives_without_a_pass_of_retention(tmp_path):
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_release_elsewhere_arrives_without_a_pass_of_retention(tmp_path, restarts):
     async with broker_groups(tmp_path, A, B, C) as groups:
         await groups.owner()
         await fill(groups, C, "t")
@@ -241,6 +242,8 @@ async def test_a_release_elsewhere_arrives_without_a_pass_of_retention(tmp_path)
         await commit(groups, B, "t", "slow")
         rows = (await groups.leader(C)).store.rows
         await until(lambda: "slow" in topic_groups.groups_of(rows, "t"))
+        if restarts:
+            await restart(groups, B)
         header = {"topic": "t", "group": "slow"}
         await ask(groups, B, lambda it: it.call(Code.RELEASE_TOPIC, header))
         await until(lambda: "slow" not in topic_groups.groups_of(rows, "t"))
@@ -367,6 +370,31 @@ async def test_a_member_that_has_lost_its_data_releases_nothing(tmp_path):
         await groups.start(B)
         await holders(groups, A, "t", [A])
         assert not await may_delete(groups, A, "t")
+
+
+@pytest.mark.parametrize(("older", "other"), [(B, A), (A, B)], ids=["member", "owner"])
+async def test_a_member_with_an_older_directory_releases_nothing(tmp_path, older, other):
+    data, copy = tmp_path / f"{older}-0", tmp_path / "copy"
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        await fill(groups, other, "t")
+        await create(groups, older, "t")
+        await asyncio.sleep(15)
+        await groups.stop(older)
+        shutil.copytree(data, copy)
+        await groups.start(older)
+        await commit(groups, older, "t", "slow")
+        await asyncio.sleep(15)
+        await groups.stop(older)
+        shutil.rmtree(data)
+        copy.rename(data)
+        for _ in range(2):
+            await groups.start(older)
+            await asyncio.sleep(60)
+            rows = (await groups.leader(other)).store.rows
+            assert "slow" not in reported(rows, "t")[older].groups
+            assert not await may_delete(groups, other, "t")
+            await groups.stop(older)
 
 
 async def test_what_a_silent_member_has_is_adopted_when_it_returns(tmp_path):
