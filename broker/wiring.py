@@ -26,7 +26,9 @@ from broker.append.write_gate import WriteGate
 from broker.capacity.usage import Usage
 from broker.catalog.access import AccessRows
 from broker.catalog.adoption import Adoption
+from broker.catalog.deletion_handoff import DeletionHandoff
 from broker.catalog.handlers import CatalogHandlers
+from broker.catalog.late_deletions import LateDeletionHandlers
 from broker.catalog.other_holders import OtherHolders
 from broker.catalog.own_facts import OwnFacts
 from broker.catalog.reporter import Reporter
@@ -450,6 +452,7 @@ def make_services(
     registrar = Registrar(context, creator, client, config.nameservers, shared_address)
     raft.on_members_changed = registrar.members_changed
     access = AccessRows(context, catalog)
+    handoff = DeletionHandoff(context, catalog.peers, rounds, other_groups)
     findings = FindingsHandlers(
         context,
         [
@@ -502,6 +505,7 @@ def make_services(
         own_facts,
         reporter,
         other_holders,
+        handoff,
     )
     handlers = (
         sends,
@@ -517,9 +521,10 @@ def make_services(
         times,
         clients,
         crashes,
-        TopicHandlers(context, reader, topics, creations.clearing, other_holders),
-        GroupHandlers(context, rounds.announce),
-        ReleaseHandlers(context),
+        TopicHandlers(context, reader, topics, creations.clearing, other_holders, handoff.record),
+        GroupHandlers(context, rounds.announce, handoff.record),
+        ReleaseHandlers(context, handoff.record),
+        LateDeletionHandlers(context, catalog.peers, other_groups, reader, topics.is_pinned),
         FilterHandlers(context),
         subscribers,
         rounds,

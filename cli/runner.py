@@ -66,7 +66,9 @@ def run_admin[T](
                     text = f"unknown whether the {what} exists: it may be in {', '.join(missing)}"
                     raise type(error)(text) from error
                 raise
-            record_unreachable(needed, changes=changes)
+            latest = admin.unavailable  # a deletion adds whether it was recorded
+            reasons = {name: latest.get(name, why) for name, why in needed.items()}
+            record_unreachable(reasons, changes=changes)
             return found
 
     return asyncio.run(run())

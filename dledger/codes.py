@@ -218,6 +218,7 @@ class RequestCode(IntEnum):
     MOVE_CATALOG = 30_304
     JOIN_CATALOG = 30_305
     EXCHANGE_FACTS = 30_306
+    APPLY_MISSED_DELETION = 30_307
 
 
 class ResponseCode(IntEnum):
@@ -387,6 +388,7 @@ ONLY_FIRST, ONLY_HIGHER = "first", "higher"
 EXT_BY_HAND = "dlByHand"
 EXT_COPY = "dlCopy"
 EXT_KEPT = "dlKept"
+EXT_MISSED_BY = "dlMissedBy"  # the broker groups for which to record a deletion, joined by commas
 EXT_CLAIM = "dlClaim"  # a push consumer queries an offset because it now owns the queue
 EXT_OFFSET_EPOCH = "dlOffsetEpoch"
 EXT_OWN_START = "dlOwnStart"

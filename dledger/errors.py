@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from enum import Enum
-from typing import ClassVar, Self
+from typing import ClassVar, Final, Self
 
 from dledger.codes import Refusal, ResponseCode
 
@@ -455,19 +455,32 @@ class TooLateToRecallError(BrokerResponseError, NotFoundError):
     """A delayed message cannot be recalled because it was already delivered or recalled."""
 
 
+RECORDED: Final = "; it will get the deletion when it returns"
+
+
 class PartlyDoneError(ClientError):
     """A change succeeded in some broker groups or queues and failed in others. Retrying is safe.
 
     Attributes:
         done: Names of the targets in which the change succeeded.
         failures: The error of each remaining target, by name.
+        recorded: Those of them that will get a deletion when they return.
     """
 
-    def __init__(self, done: Sequence[str], failures: Mapping[str, DLedgerError]) -> None:
-        reasons = "; ".join(f"not in {target}: {error}" for target, error in failures.items())
+    def __init__(
+        self,
+        done: Sequence[str],
+        failures: Mapping[str, DLedgerError],
+        recorded: Sequence[str] = (),
+    ) -> None:
+        reasons = "; ".join(
+            f"not in {target}: {error}{RECORDED if target in recorded else ''}"
+            for target, error in failures.items()
+        )
         super().__init__(f"done in {', '.join(done)}, but {reasons}")
         self.done = tuple(done)
         self.failures = dict(failures)
+        self.recorded = tuple(recorded)
 
 
 class ReceiptHandleError(ClientError):

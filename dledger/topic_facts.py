@@ -67,3 +67,25 @@ class Facts(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def is_like(self, other: Facts) -> bool:
         """Return whether two statements differ only in their position and leader."""
         return self == replace(other, position=self.position, leader_ms=self.leader_ms)
+
+
+class Deletion(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The deletion of a topic or a consumer group in one member. With both names, a release.
+
+    Attributes:
+        topic, group: The names.
+        with_offsets: Whether a deleted group loses its offsets.
+        generation, topic_id: The member's generation, and a deleted topic's ID there.
+        is_by_administrator: Whether an administrator has requested it.
+    """
+
+    topic: TopicKey = ""
+    group: TopicKey = ""
+    with_offsets: bool = False
+    generation: Count = 0
+    topic_id: Count = 0
+    is_by_administrator: bool = False
+
+    def __str__(self) -> str:
+        names = (("topic", self.topic), ("group", self.group))
+        return " ".join(f"{kind}={name}" for kind, name in names if name)

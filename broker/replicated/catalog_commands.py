@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from broker.replicated import catalog_table as table
-from broker.replicated import catalog_topics, fence, users
+from broker.replicated import catalog_topics, fence, missed_deletions, users
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.catalog_table import Local, Slot
 from dledger.catalog import NO_EPOCH, Change, Count, Epoch, Outcome, Page, Row, Version
@@ -84,6 +84,13 @@ class StoreTrusted(msgspec.Struct, frozen=True, array_like=True, tag=9):
     trusted: catalog_topics.Trusted
 
 
+class StoreMissed(msgspec.Struct, frozen=True, array_like=True, tag=10):
+    """Store or delete the row of a missed deletion. Result: whether that happened."""
+
+    missed: missed_deletions.Missed
+    is_done: bool = False
+
+
 Step = (
     Promise
     | BeginEpoch
@@ -94,6 +101,7 @@ Step = (
     | FollowAccess
     | StoreStated
     | StoreTrusted
+    | StoreMissed
 )
 
 
@@ -140,6 +148,8 @@ def _apply_step(rows: RowChanges, local: Local, step: Step) -> int:
         case StoreTrusted():
             catalog_topics.put_trusted(rows, step.trusted)
             return True
+        case StoreMissed(missed, is_done):
+            return (missed_deletions.remove if is_done else missed_deletions.put)(rows, missed)
 
 
 def _promise(local: Local, step: Promise) -> bool:

@@ -138,12 +138,14 @@ def encode_put_topic(config: TopicConfig, *, only_create: bool = False) -> bytes
     return encode_entry(metadata_commands.PutTopic(config, only_create))
 
 
-def encode_delete_topic(name: str, wall_ms: int = 0, *, is_pinned: bool = False) -> bytes:
+def encode_delete_topic(
+    name: str, wall_ms: int = 0, *, is_pinned: bool = False, if_end: int | None = None
+) -> bytes:
     """Encode a DELETE_TOPIC command. With a name alone, it is byte for byte an older leader's."""
     _check_name("topic", name)
-    if not (wall_ms or is_pinned):
+    if not (wall_ms or is_pinned) and if_end is None:
         return bytes((CommandType.DELETE_TOPIC, VERSION)) + _encoder.encode([name])
-    return encode_entry(metadata_commands.DeleteTopic(name, wall_ms, is_pinned))
+    return encode_entry(metadata_commands.DeleteTopic(name, wall_ms, is_pinned, if_end))
 
 
 def encode_put_group(config: GroupConfig, *, only_create: bool = False) -> bytes:

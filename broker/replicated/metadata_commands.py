@@ -30,15 +30,17 @@ class PutTopic(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DeleteTopic(msgspec.Struct, frozen=True, array_like=True):
-    """Command that deletes a topic with its messages and offsets. Result: whether it existed.
+    """Command that deletes a topic with its messages and offsets. Result: whether it did.
 
     From `Level.GROUP_FILTERS`, the leader states its wall clock, and whether the nameservers have
-    pinned the topic's queues. Both go into the topic's `TopicGeneration`.
+    pinned the topic's queues. Both go into the topic's `TopicGeneration`. With `if_end`, the topic
+    stays if it has delayed messages, or if the sum of its queues' end offsets differs.
     """
 
     name: _Name
     wall_ms: int = 0
     is_pinned: bool = False
+    if_end: _Offset | None = None
 
 
 class PutGroup(msgspec.Struct, frozen=True, array_like=True):

@@ -1,10 +1,11 @@
-"""The conditions of `DeleteQueue`, which every replica checks as it applies the command. No I/O."""
+"""The conditions of `DeleteQueue` and `DeleteTopic`, which every replica checks. No I/O."""
 
 from __future__ import annotations
 
 from broker.replicated import bindings, topic_groups
 from broker.replicated.metadata_commands import DeleteQueue
 from broker.system_topics import retry_topic
+from dledger.model import TopicConfig
 from store.state.write_batch import WriteBatch
 
 
@@ -15,6 +16,12 @@ def may_delete(batch: WriteBatch, command: DeleteQueue) -> bool:
         return False
     sources = {queue, retry_topic(queue), *topic_groups.topics_of(batch.rows, queue)}
     return not (command.if_empty and any(_has_backlog(batch, queue, it) for it in sorted(sources)))
+
+
+def has_grown(batch: WriteBatch, topic: TopicConfig, end: int | None) -> bool:
+    """Return whether a topic fails the condition `DeleteTopic.if_end`."""
+    ends = (batch.queue_bounds(topic.topic_id, at)[1] for at in range(topic.queue_count))
+    return end is not None and (sum(ends) != end or batch.timers.count_of(topic.name) > 0)
 
 
 def _has_backlog(batch: WriteBatch, group: str, name: str) -> bool:

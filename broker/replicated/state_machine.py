@@ -71,7 +71,7 @@ from broker.replicated.metadata_commands import (
 )
 from broker.replicated.move_command import index_move
 from broker.replicated.offset_resets import without_stale_commits
-from broker.replicated.queue_deletion import may_delete
+from broker.replicated.queue_deletion import has_grown, may_delete
 from broker.replicated.topic_generations import begin_generation, end_generation
 from broker.system_topics import retry_topic
 from dledger.errors import StoreError, invariant
@@ -548,7 +548,7 @@ def _put_topic(
 
 def _delete_topic(batch: WriteBatch, command: DeleteTopic, effects: AppliedEffects) -> bool:
     topic = batch.topic(name := command.name)
-    if topic is None:
+    if topic is None or has_grown(batch, topic, command.if_end):
         return False
     effects.topics.append(name)
     # Earlier entries of this batch may have written the topic. Do not report its queues.

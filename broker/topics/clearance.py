@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Set
+from collections.abc import Awaitable, Callable, Collection, Set
 from typing import NamedTuple, Protocol
 
 from broker.context import BrokerContext
@@ -11,8 +11,13 @@ from dledger.codes import Permission
 from dledger.errors import TopicNotFoundError
 from dledger.model import TopicConfig
 from dledger.remoting.commands import Command
+from dledger.topic_facts import Deletion
 
 logger = logging.getLogger(__name__)
+
+
+# `DeletionHandoff.record`
+type RecordDeletion = Callable[[Command, Deletion], Awaitable[dict[str, str]]]
 
 
 class Creation(NamedTuple):

@@ -39,6 +39,7 @@ from broker.topics.attributes import (
 )
 from broker.topics.auto_creation import check_capacity
 from broker.topics.automatic_attributes import latest_group
+from broker.topics.clearance import RecordDeletion
 from broker.topics.initial_offsets import delete_topic
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.attributes import Owner, check_unprotected
@@ -63,6 +64,7 @@ from dledger.remoting.headers import (
 )
 from dledger.remoting.server import Connection
 from dledger.teams import Quota
+from dledger.topic_facts import Deletion
 
 logger = logging.getLogger(__name__)
 
@@ -73,10 +75,16 @@ RETRY_MAX = 1_000_000
 class GroupHandlers:
     """Handlers for the administration of consumer groups."""
 
-    def __init__(self, context: BrokerContext, announce: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        context: BrokerContext,
+        announce: Callable[[], Awaitable[None]],
+        record: RecordDeletion,
+    ) -> None:
         """`announce` is that of `Rounds`."""
         self._context = context
         self._announce = announce
+        self._record = record
 
     @handles(
         Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, at=HandledBy.LEADER, requires=[GROUP_IN_BODY]
@@ -118,8 +126,10 @@ class GroupHandlers:
         header = command.header(DeleteGroupHeader)
         self._check_deletable(header.group)
         await self._delete(command, header.group, with_offsets=header.clean_offset)
+        deletion = Deletion(group=header.group, with_offsets=header.clean_offset)
+        ext = await self._record(command, deletion)
         await self._context.raft.apply_barrier()
-        connection.reply(command)
+        connection.reply(command, 0, ext)
 
     @handles(
         Code.DELETE_SUBSCRIPTION_GROUP_LIST, at=HandledBy.LEADER, requires=[DELETED_GROUPS_IN_BODY]

@@ -26,20 +26,26 @@ from store.state.write_batch import ConsumerOffset
 logger = logging.getLogger(__name__)
 
 
-async def delete_topic(context: BrokerContext, name: str, *, is_pinned: bool = False) -> None:
+async def delete_topic(
+    context: BrokerContext, name: str, *, is_pinned: bool = False, if_end: int | None = None
+) -> bool:
     """Delete a topic, and warn if that makes the broker group forget another one's consumer groups.
+
+    The options and the result are those of `DeleteTopic`.
 
     Raises:
         DLedgerError: As for `RaftNode.submit`.
     """
     store, oldest = context.store, oldest_generation(context.store.rows)
     if store.level >= Level.GROUP_FILTERS:
-        command = encode_delete_topic(name, context.clock.wall_ms(), is_pinned=is_pinned)
+        command = encode_delete_topic(
+            name, context.clock.wall_ms(), is_pinned=is_pinned, if_end=if_end
+        )
     else:
         command = encode_delete_topic(name)
-    await context.raft.submit(command)
+    is_deleted = bool(await context.raft.submit(command))
     if oldest is None or store.topic(topic := oldest[0]) is not None:
-        return
+        return is_deleted
     if oldest[1].groups and not generation_of(store.rows, topic).topic_id:
         logger.warning(
             "forgot the consumer groups of a deleted topic; if you create it again, start their "
@@ -47,6 +53,7 @@ async def delete_topic(context: BrokerContext, name: str, *, is_pinned: bool = F
             topic,
             len(oldest[1].groups),
         )
+    return is_deleted
 
 
 def new_queues(store: StateStore, wanted: TopicConfig) -> dict[int, int]:

@@ -12,6 +12,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from broker.replicated.topic_groups import ReleaseTopic, has_group_table
 from broker.topics.automatic_attributes import encode_with_attribute
+from broker.topics.clearance import RecordDeletion
 from broker.topics.consumption import Consumption
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import OWN_GROUP_DECIDED, REPLAY_GROUP
@@ -23,6 +24,7 @@ from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeade
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import QueryTopicConsumersHeader
 from dledger.remoting.server import Connection
+from dledger.topic_facts import Deletion
 
 logger = logging.getLogger(__name__)
 
@@ -30,8 +32,9 @@ logger = logging.getLogger(__name__)
 class ReleaseHandlers:
     """Handlers for the table of the consumer groups that each topic waits for."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, record: RecordDeletion) -> None:
         self._context = context
+        self._record = record
 
     @handles(
         Code.GET_TOPIC_GROUPS,
@@ -74,16 +77,20 @@ class ReleaseHandlers:
             raise InvalidParameterError(
                 f"consumer group {group} subscribes to {topic}: stop those consumers first"
             )
-        # No check of the write gate: this must work on a disk that the group's backlog has filled.
-        config = context.store.topic(topic)
-        if group == topic and config is not None and OWN_GROUP_DECIDED not in config.attributes:
-            # Otherwise this broker group's first task would undo the release.
-            await context.raft.submit(
-                encode_with_attribute(context, config, OWN_GROUP_DECIDED, "true")
-            )
-        was_listed = await context.raft.submit(encode_entry(ReleaseTopic(topic, group)))
+        was_listed = await release_topic(context, topic, group)
         if was_listed:
             context.audit(command, f"released topic {topic} from group {group}")
             logger.info("topic released from a consumer group: topic=%s group=%s", topic, group)
+        ext = await self._record(command, Deletion(topic=topic, group=group))
         await context.raft.apply_barrier()
-        connection.reply(command, 0, {EXT_RELEASED: "1" if was_listed else "0"})
+        connection.reply(command, 0, {**ext, EXT_RELEASED: "1" if was_listed else "0"})
+
+
+async def release_topic(context: BrokerContext, topic: str, group: str) -> bool:
+    """Release a topic from a consumer group, and return whether it was waiting for it."""
+    # No check of the write gate: this must work on a disk that the group's backlog has filled.
+    config = context.store.topic(topic)
+    if group == topic and config is not None and OWN_GROUP_DECIDED not in config.attributes:
+        # Otherwise this broker group's first task would undo the release.
+        await context.raft.submit(encode_with_attribute(context, config, OWN_GROUP_DECIDED, "true"))
+    return bool(await context.raft.submit(encode_entry(ReleaseTopic(topic, group))))

@@ -41,7 +41,7 @@ from broker.topics.attributes import (
 )
 from broker.topics.auto_creation import check_capacity
 from broker.topics.automatic_attributes import TopicChangingError
-from broker.topics.clearance import Clearance, Creation, Elsewhere
+from broker.topics.clearance import Clearance, Creation, Elsewhere, RecordDeletion
 from broker.topics.consumption import awaited_groups, groups_for_copy
 from broker.topics.initial_offsets import delete_topic
 from broker.topics.provisional_exchanges import attribute_value
@@ -91,6 +91,7 @@ from dledger.remoting.headers import (
 from dledger.remoting.server import Connection
 from dledger.retention import HOUR_MS
 from dledger.teams import Quota
+from dledger.topic_facts import Deletion
 
 logger = logging.getLogger(__name__)
 
@@ -113,9 +114,11 @@ class TopicHandlers:
             [Mapping[str, Creation]], AbstractAsyncContextManager[dict[str, Clearance]]
         ],
         elsewhere: Elsewhere,
+        record: RecordDeletion,
     ) -> None:
         """`clearing` is that of `CreationGuard`."""
         self._elsewhere = elsewhere
+        self._record = record
         self._clearing = clearing
         self._context = context
         self._reader = reader
@@ -160,8 +163,9 @@ class TopicHandlers:
         name = command.header(DeleteTopicHeader).topic
         async with self._turn({name}):
             await self._delete(command, name)
+            ext = await self._record(command, Deletion(topic=name))
         await self._context.raft.apply_barrier()
-        connection.reply(command)
+        connection.reply(command, 0, ext)
 
     @handles(
         Code.DELETE_TOPIC_IN_BROKER_LIST, at=HandledBy.LEADER, requires=[DELETED_TOPICS_IN_BODY]

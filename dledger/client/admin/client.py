@@ -23,6 +23,7 @@ from dledger.attributes import (
 from dledger.client.admin.backlogs import Parts, Waiting, query_leaders
 from dledger.client.admin.catalog import Catalog
 from dledger.client.admin.dead_letters import DeadLetters
+from dledger.client.admin.deletions import delete_everywhere
 from dledger.client.admin.duplicates import query_duplicates
 from dledger.client.admin.group_config import group_config
 from dledger.client.admin.group_filters import get_filters, set_filters
@@ -109,6 +110,7 @@ from dledger.remoting.headers import (
     TransferLeaderHeader,
     TransferLeaderResponse,
     ViewMessageHeader,
+    to_ext,
 )
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
@@ -333,17 +335,24 @@ class AsyncAdmin(AsyncLifetime):
         await self._change_on_leaders(code, header, await self.topic(config.name))
 
     async def delete_topic(self, name: str) -> None:
-        """Delete a topic and its messages from all broker groups. Ignore an unknown topic."""
+        """Delete a topic and its messages from all broker groups. Ignore an unknown topic.
 
-        async def delete(group: str) -> None:
+        Raises:
+            PartlyDoneError: A broker group is down. If it is in `recorded`, it deletes the topic
+                when it returns, unless the topic has been used since.
+        """
+
+        async def delete(group: str, ext: Mapping[str, str]) -> Mapping[str, str]:
+            code, header = RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": name, **ext}
             try:
-                await self.topology().delete(group, name)
+                return (await self._session.call_leader(group, code, header)).ext
             except BrokerResponseError as error:
                 if error.code != ResponseCode.TOPIC_NOT_EXIST:
                     raise
+                return {}
 
         await self.retention().check_unprotected(name, "delete")
-        await self._session.change_groups(delete)
+        await delete_everywhere(self._session, delete)
         await delete_route(self._session, name)
 
     async def topics(self) -> list[str]:
@@ -618,10 +627,19 @@ class AsyncAdmin(AsyncLifetime):
         )
 
     async def delete_group(self, name: str, *, clean_offsets: bool = True) -> None:
-        """Delete a consumer group and, if `clean_offsets` is true, its committed offsets."""
+        """Delete a consumer group and, if `clean_offsets` is true, its committed offsets.
+
+        Raises:
+            PartlyDoneError: As for `delete_topic`.
+        """
+        header = to_ext(DeleteGroupHeader(group=name, clean_offset=clean_offsets))
+
+        async def delete(group: str, ext: Mapping[str, str]) -> Mapping[str, str]:
+            code = RequestCode.DELETE_SUBSCRIPTION_GROUP
+            return (await self._session.call_leader(group, code, {**header, **ext})).ext
+
         await self.retention().check_unprotected(RETRY_PREFIX + name, "delete")
-        header = DeleteGroupHeader(group=name, clean_offset=clean_offsets)
-        await self._change_on_leaders(RequestCode.DELETE_SUBSCRIPTION_GROUP, header)
+        await delete_everywhere(self._session, delete)
 
     async def groups(self) -> list[GroupConfig]:
         """Return the settings of all consumer groups, sorted by name."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from types import MappingProxyType
 
 import msgspec
 
@@ -32,13 +31,7 @@ _ELECTION_WAIT_S = 5.0  # an election takes about 1 s
 
 
 class PartialSession(ClientSession):
-    """Session that skips the broker groups that `check_availability` found unavailable.
-
-    Attributes:
-        missing: The reason for each unavailable broker group, by name.
-    """
-
-    missing: Mapping[str, str] = MappingProxyType({})
+    """Session that skips the broker groups that `check_availability` found unavailable."""
 
     async def check_availability(self) -> None:
         """Probe every broker group and update `missing`.

@@ -22,6 +22,7 @@ from dledger.attributes import (
     value_of,
 )
 from dledger.client.admin.backlogs import query_leaders
+from dledger.client.admin.deletions import delete_everywhere
 from dledger.client.admin.topology import Topology
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
@@ -37,7 +38,7 @@ from dledger.model import TopicConfig
 from dledger.remoting.bodies.config_tables import decode_topic_config
 from dledger.remoting.bodies.lists import decode_group_list
 from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeader
-from dledger.remoting.headers import GetTopicConfigHeader, QueryTopicConsumersHeader
+from dledger.remoting.headers import GetTopicConfigHeader, QueryTopicConsumersHeader, to_ext
 from dledger.retention import RetentionPolicy
 
 if TYPE_CHECKING:
@@ -226,17 +227,18 @@ class TopicRetention:
         Raises:
             BrokerResponseError: A member of the group still subscribes to the topic, or a broker
                 group is not upgraded.
+            PartlyDoneError: As for `AsyncAdmin.delete_topic`.
 
         Durability:
             On return, a majority of each broker group has committed the change.
         """
-        header = ReleaseTopicHeader(topic=topic, group=group)
+        code, header = RequestCode.RELEASE_TOPIC, ReleaseTopicHeader(topic=topic, group=group)
 
-        async def release(name: str) -> bool:
-            response = await self._session.call_leader(name, RequestCode.RELEASE_TOPIC, header)
-            return response.ext.get(EXT_RELEASED) == "1"
+        async def release(name: str, ext: Mapping[str, str]) -> Mapping[str, str]:
+            return (await self._session.call_leader(name, code, {**to_ext(header), **ext})).ext
 
-        return any((await self._session.change_groups(release)).values())
+        found = await delete_everywhere(self._session, release)
+        return any(ext.get(EXT_RELEASED) == "1" for ext in found.values())
 
     async def check_unprotected(self, topic: str, action: str) -> None:
         """Raise `InvalidParameterError` if a broker group that responds protects a topic.

@@ -12,8 +12,9 @@ import math
 import os
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from types import MappingProxyType
 
 import msgspec
 
@@ -90,7 +91,13 @@ def make_client_id() -> str:
 
 
 class ClientSession:
-    """Cluster state shared by the parts of one client. Use on the event loop that ran `start`."""
+    """Cluster state shared by the parts of one client. Use on the event loop that ran `start`.
+
+    Attributes:
+        missing: The broker groups that this session skips, each with the reason.
+    """
+
+    missing: Mapping[str, str] = MappingProxyType({})
 
     def __init__(
         self,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from dledger.catalog import Change, Count, MemberState, Outcome, Page, Status, Version
-from dledger.topic_facts import Facts, TopicKey
+from dledger.topic_facts import Deletion, Facts, TopicKey
 
 
 class StatusRequest(Struct, frozen=True):
@@ -45,6 +45,13 @@ class FactsMessage(StatusRequest, frozen=True):
     facts: dict[TopicKey, Facts]
     doubted: list[str] = []
     vouched: list[str] = []
+
+
+class LateDeletion(Struct, frozen=True):
+    """APPLY_MISSED_DELETION. On the receiver's clock, it happened no earlier than `deleted_ms`."""
+
+    deletion: Deletion
+    deleted_ms: Count
 
 
 class Response(Struct, frozen=True):

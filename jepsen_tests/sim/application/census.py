@@ -136,7 +136,10 @@ class Census:
             elif (topic := store.topic(command.name)) is not None:
                 queues = [queue for queue in store.queues if queue[0] == topic.topic_id]
                 ends = {queue: store.queues[queue][1] for queue in queues}
-                self._remove(store, log, ends, "topic-deleted")
+                is_late = command.if_end is not None
+                has_timers = store.timers.count_of(topic.name.encode())
+                if not is_late or (sum(ends.values()) == command.if_end and not has_timers):
+                    self._remove(store, log, ends, "topic-deleted", is_late=is_late)
 
     def _owner(self, log: Any) -> Host:
         hosts = (host for host in self._world.hosts.values() if host.app and host.app.broker)
@@ -261,7 +264,9 @@ class Census:
                 else:
                     copy.passed_s.pop(group, None)
 
-    def _remove(self, store: Any, log: Any, ends: dict[_Queue, int], cause: Any) -> None:
+    def _remove(
+        self, store: Any, log: Any, ends: dict[_Queue, int], cause: Any, *, is_late: bool = False
+    ) -> None:
         removed_bytes = sum(
             copy.size_bytes
             for queue, copies in self._copies.items()
@@ -282,6 +287,7 @@ class Census:
                 log_bytes=log_bytes,
                 segment_bytes=segment_bytes,
                 removed_bytes=removed_bytes,
+                is_late=is_late,
             )
             self._removals.setdefault(queue, []).append((end, removal))
             copies = self._copies.get(queue, [])

@@ -118,6 +118,11 @@ def operated(*actions: Action) -> Evidence:
     }
 
 
+def handed_off(journal: Journal) -> set[str]:
+    """A broker group has got a deletion of the topic that it had missed."""
+    return {each.topic for each in journal.operations if each.handoff_s}
+
+
 def done(step_class: type[Step], kinds: Iterable[str] = ()) -> Evidence:
     """A step has run for the topic, for one of its groups, or for the cluster."""
     return lambda journal: {

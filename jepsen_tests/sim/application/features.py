@@ -45,6 +45,7 @@ from jepsen_tests.sim.application.scenario import (
 
 LARGE_CLUSTERS: Final = 1_000_000  # a `first_seed`
 ID_HOMES: Final = 1_020_000  # another
+MISSED_DELETIONS: Final = 2_000_100  # another
 _FEATURE_COUNTS: Final = (4, 6, 8, 10, 12, 16)
 _TOPIC_NAMES: Final = {"priority": "jobs", "lite": "chats"}
 _POLICY_VALUES: Final[dict[str, tuple[float, ...]]] = {
@@ -399,6 +400,22 @@ def _recreated_topic(draft: Draft) -> None:
     _forget_filters(draft, lambda group: topic in group.topics)
 
 
+def _missed_deletion(draft: Draft) -> None:
+    """Delete a topic while a broker group is unavailable. Sends may resume when it returns."""
+    topics = [each for each in draft.topics if "protected" not in each.policy]
+    if len(draft.broker_names) < 2 or not topics:
+        return
+    random, topic = draft.random, draft.random.choice(topics)
+    at_s, name = random.uniform(1.0, SECONDS), random.choice(draft.broker_names)
+    draft.seconds = max(draft.seconds, at_s + 25.0)
+    outage = {"kind": random.choice(outages.KINDS[:4]), "seconds": 20.0}
+    draft.add(steps.GroupOutage, at_s=at_s, broker_name=name, **outage)
+    draft.add(steps.RecreateTopic, at_s=at_s + 0.5, topic=topic.name, awaits_handoff=True)
+    for _ in range(random.choice((0, 4)) if topic.name != "logs" else 0):
+        draft.send(topic, at_s=at_s + random.uniform(19.0, 24.0), size_bytes=0)
+    _forget_filters(draft, lambda group: topic.name in group.topics)
+
+
 def _protection(draft: Draft) -> None:
     """Protect the topics whose messages the operator does not give up on purpose."""
     deliberate = steps.SetPolicy, steps.RecreateTopic, steps.PurgeLiteTopic
@@ -691,6 +708,7 @@ FEATURES: Final = (
         3.0,
         LARGE_CLUSTERS,
     ),
+    Feature("missed-deletion", _missed_deletion, evidence.handed_off, 2.0, MISSED_DELETIONS),
     Feature("exchanges", celery_features.draw, evidence.done(steps.Publish), 4.0, LARGE_CLUSTERS),
     *map(_upgrade_feature, upgrades.EXCLUDED),
 )
@@ -708,6 +726,7 @@ REFUSED_PAIRS: Final = frozenset(
         ("lite-topics", "retire-broker-group"),
         ("policy-change", "protection"),
         ("recreate-topic", "protection"),
+        ("protection", "missed-deletion"),
     }
 )
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from broker.backup.point_in_time import OutOfReachError
 from broker.catalog import other_holders
+from broker.replicated.missed_deletions import read_all
 from cli.errors import CommandError, UsageError
 from cli.operations.extend import extend_topics, join
 from cli.operations.retire import Retirement
@@ -21,7 +22,7 @@ from dledger.client.admin.dead_letters import DeadLetter, ReplayTarget
 from dledger.client.admin.partial_cluster import PartialAdmin
 from dledger.client.config import AdminConfig
 from dledger.codes import ResponseCode
-from dledger.errors import BrokerResponseError, DLedgerError
+from dledger.errors import BrokerResponseError, DLedgerError, PartlyDoneError
 from dledger.message import Message
 from dledger.model import GroupConfig, MessageQueue
 from dledger.remoting.bodies.migration import MoveMessages
@@ -31,7 +32,7 @@ from jepsen_tests.sim.application.backups import Backup
 from jepsen_tests.sim.application.celery_application import CeleryApplication
 from jepsen_tests.sim.application.celery_process import exchange_topic
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
-from jepsen_tests.sim.application.ledger.journal import Action, Operation, Setting
+from jepsen_tests.sim.application.ledger.journal import ALWAYS, Action, Operation, Setting
 from jepsen_tests.sim.application.ledger.rewind import rewind
 from jepsen_tests.sim.application.lost_majority import lose_majority
 from jepsen_tests.sim.application.members import Member
@@ -173,10 +174,26 @@ class Operator:
     async def _recreate_topic(self, step: steps.RecreateTopic) -> None:
         journal, topic = self._journal, self._scenario.topic(step.topic)
         journal.restore_defaults(topic.name)  # or a send restores the earlier values
-        await self._operate(
-            "delete-topic", lambda: self.admin.delete_topic(topic.name), topic=topic.name
-        )
+
+        async def delete() -> None:
+            try:
+                await self.admin.delete_topic(topic.name)
+            except PartlyDoneError as error:
+                if step.awaits_handoff and error.recorded:
+                    await self._await_handoff(journal.find("delete-topic", during=ALWAYS)[-1])
+                raise
+
+        await self._operate("delete-topic", delete, topic=topic.name)
         await self._create_topic(topic)
+
+    async def _await_handoff(self, operation: Operation) -> None:
+        recorded_s = self._journal.now()
+        while any(
+            (host := world.leader()) is None or read_all(host.app.broker.store.rows)
+            for world in self._cluster.running.values()
+        ):
+            await self._pause_after(CommandError("a deletion has not been handed off"))
+        operation.handoff_s = recorded_s, self._journal.now()
 
     @_run.register
     async def _extend_topic(self, step: steps.ExtendTopic | steps.ExtendExchange) -> None:

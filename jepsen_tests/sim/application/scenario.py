@@ -346,9 +346,13 @@ class RaiseIdLimit(OperatorStep):
 
 @dataclass(frozen=True, kw_only=True)
 class RecreateTopic(OperatorStep):
-    """Delete a topic, and create it again with its first policy."""
+    """Delete a topic, and create it again with its first policy.
+
+    With `awaits_handoff`, a recorded deletion is repeated only after it has been handed off.
+    """
 
     topic: str
+    awaits_handoff: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -50,7 +50,7 @@ def test_encoding_matches_the_golden_bytes() -> None:
 
 
 def test_fields_of_newer_versions_are_ignored() -> None:
-    assert decode_entry(bytes.fromhex("120194a361626300c207")) == DeleteTopic("abc")
+    assert decode_entry(bytes.fromhex("120195a361626300c2c007")) == DeleteTopic("abc")
 
 
 @pytest.mark.parametrize("name", ["", "x" * 256, "é" * 128, "\ud800"])

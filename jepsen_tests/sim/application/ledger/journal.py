@@ -133,6 +133,7 @@ class Removal:
         log_bytes: The size of the broker group's log just before.
         segment_bytes: The size of the segment in which the size limit ends. It may be oversized.
         removed_bytes: The size of all messages that the same log entry deletes.
+        is_late: Whether the broker group had missed the deletion of the topic.
     """
 
     at_s: float
@@ -141,6 +142,7 @@ class Removal:
     log_bytes: int = 0
     segment_bytes: int = 0
     removed_bytes: int = 0
+    is_late: bool = False
 
 
 @dataclass(kw_only=True)
@@ -217,6 +219,7 @@ class Operation:
         letter: The dead letter of a replay, or the one job that is changed.
         key: The lite topic of a purge, or the id of that job.
         waiting: The topics that still waited for the group after its deletion or release.
+        handoff_s: The period in which only a recorded deletion could take effect.
     """
 
     action: Action
@@ -230,6 +233,7 @@ class Operation:
     letter: Position | None = None
     key: str = ""
     waiting: list[str] = field(default_factory=list)
+    handoff_s: tuple[float, float] | None = None
 
 
 @dataclass(kw_only=True)

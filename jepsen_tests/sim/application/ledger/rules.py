@@ -241,6 +241,9 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
     at_s, cluster = removal.at_s, journal.scenario.cluster
     if removal.cause == "topic-deleted":
         is_ordered = journal.find("delete-topic", topic=sent.topic, during=(at_s, at_s))
+        periods = (each.handoff_s for each in is_ordered if each.handoff_s and removal.is_late)
+        if journal.has_steady_clocks and any(a < sent.begin_s and at_s <= b for a, b in periods):
+            return "it was sent after the deletion that its broker group had missed"
         return "" if is_ordered else "its topic was deleted, but not by the operator"
     if removal.cause == "restore":
         return "the restore lacks it"

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from broker.catalog.late_deletions import LateDeletionHandlers
 from broker.catalog.other_holders import OtherHolders
 from broker.exchanges.handler import BindingHandlers
 from jepsen_tests.sim.application import scenario as steps
@@ -58,6 +59,17 @@ def binding_in_an_outage():
     return scenario_of(draft)
 
 
+def send_before_a_late_deletion():
+    """A broker group misses a topic's deletion, and stores messages before it learns of it."""
+    draft, outage = Draft(Random(0), seconds=60.0), {"kind": "group-killed", "seconds": 25.0}
+    draft.add(steps.GroupOutage, at_s=2.0, broker_name="broker-b", **outage)
+    draft.add(steps.RecreateTopic, at_s=5.0, topic="orders", awaits_handoff=True)
+    draft.add(steps.GroupOutage, at_s=24.0, broker_name="broker-a", **outage)
+    for at_s in (1.0, 35.0, 37.0):
+        draft.add(steps.Send, at_s=at_s, topic="orders", count=2)
+    return scenario_of(draft)
+
+
 async def without_round(self, _topics):
     return set(self.held)
 
@@ -78,10 +90,17 @@ FAULTS = {
         (BindingHandlers, "_reconciled", lambda _self, _source, _queue, change, _asked: change),
         "routed",
     ),
+    "a late deletion takes later messages": (
+        send_before_a_late_deletion,
+        (LateDeletionHandlers, "_is_later", lambda *_: False),
+        "retention",
+    ),
 }
 
 
-@pytest.mark.parametrize("make", [subscription_in_an_outage, binding_in_an_outage])
+@pytest.mark.parametrize(
+    "make", [subscription_in_an_outage, binding_in_an_outage, send_before_a_late_deletion]
+)
 def test_nothing_is_lost(make):
     assert run_scenario(make()).violations == []
 
