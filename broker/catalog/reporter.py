@@ -36,8 +36,7 @@ ROWS_PER_CHANGE: Final = 100
 def check_report(member: str, change: Change) -> None:
     """Raise `InvalidParameterError` unless a member may write these rows, and all can read them."""
     for key in change.values:
-        is_facts = key.startswith(table.FACTS)
-        if key.startswith(table.HOLDERS) or (is_facts and table.split_key(key)[1] != member):
+        if key.startswith(table.FACTS) and table.split_key(key)[1] != member:
             raise InvalidParameterError(f"{member} cannot change the row {key[:80]!r}")
     table.check_rows(change.values)
 

@@ -182,7 +182,7 @@ def _write(rows: RowChanges, copy: Slot, epoch: Epoch, change: Change) -> Outcom
     if any(table.read_row(rows, key).version != it for key, it in change.expected.items()):
         return Outcome.CONFLICT
     version = Version(epoch, copy.version.sequence + 1)
-    values = change.values | catalog_topics.changed_holders(rows, change.values)
+    values = change.values
     written = [Row(key, value, version) for key, value in values.items()]
     size_bytes = table.size_of(written)
     added_bytes = size_bytes - table.size_of(table.read_row(rows, key) for key in values)

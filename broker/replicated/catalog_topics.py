@@ -1,7 +1,6 @@
 """The catalog's rows about topics. No I/O.
 
     "topic/", topic, "/", member -> msgpack `Facts`, which only that member changes
-    "holders/", topic            -> msgpack `Holdings`, which the owner derives from those rows
 
 Beside the copy, each broker group stores the unreported facts that other members have stated:
 
@@ -21,29 +20,16 @@ from msgspec import DecodeError, convert
 from msgspec.msgpack import Decoder, decode, encode
 
 from broker.replicated.catalog_table import KEY_BYTES_MAX, Rows, key_pages, read_row, read_rows
-from dledger.catalog import Version
 from dledger.errors import InvalidParameterError
 from dledger.topic_facts import Facts, TopicKey
 from store.state.feature_tables import CATALOG, RowChanges
 
 FACTS: Final = "topic/"
-HOLDERS: Final = "holders/"
 COMPLETE: Final = ""
 EVERY_TOPIC: Final = "/"  # among the changed topics, after the whole copy was replaced
 _STATED, _TRUSTED = b"s", b"t"
 
-# By holder: its generation and the topic's ID there. A restore or a new creation changes them.
-type Holdings = dict[str, tuple[int, int]]
-
 decode_facts = Decoder(Facts).decode
-_decode_holdings = Decoder(dict[str, tuple[int, int]]).decode
-
-
-class Holders(NamedTuple):
-    """The members that have reported a topic, and the version of the last change of `holdings`."""
-
-    holdings: Holdings
-    version: Version
 
 
 class Trusted(NamedTuple):
@@ -51,12 +37,6 @@ class Trusted(NamedTuple):
 
     term: tuple[int, int] = (0, 0)
     members: tuple[str, ...] = ()
-
-
-def holders_of(rows: Rows, topic: str) -> Holders:
-    """Return a topic's holders in the copy. A retired member stays until it is forgotten."""
-    row = read_row(rows, HOLDERS + topic)
-    return Holders(_decode_holdings(row.value) if row.value else {}, row.version)
 
 
 def reported(rows: Rows, topic: str) -> dict[str, Facts]:
@@ -113,8 +93,8 @@ def check_rows(values: Mapping[str, bytes | None]) -> None:
         try:
             if key.startswith(FACTS):
                 convert(split_key(key)[0], TopicKey)
-            if value is not None and key.startswith((FACTS, HOLDERS)):
-                (decode_facts if key.startswith(FACTS) else _decode_holdings)(value)
+                if value is not None:
+                    decode_facts(value)
         except (DecodeError, ValueError) as error:
             raise InvalidParameterError(f"the row {key[:80]!r} is invalid: {error}") from None
 
@@ -133,21 +113,3 @@ def split_key(key: str) -> tuple[str, str]:
 def topics_in(keys: Iterable[str]) -> set[str]:
     """Return the topics whose facts are among some rows."""
     return {split_key(key)[0] for key in keys if key.startswith(FACTS)}
-
-
-def changed_holders(rows: Rows, values: Mapping[str, bytes | None]) -> dict[str, bytes | None]:
-    """Return the rows of holders that change with some rows of facts."""
-    before = {topic: holders_of(rows, topic).holdings for topic in sorted(topics_in(values))}
-    after = {topic: dict(holdings) for topic, holdings in before.items()}
-    for key, value in values.items():
-        if key.startswith(FACTS):
-            (topic, member), facts = split_key(key), decode_facts(value) if value else Facts()
-            if facts.topic_id:
-                after[topic][member] = facts.generation, facts.topic_id
-            else:
-                after[topic].pop(member, None)
-    return {
-        HOLDERS + topic: encode(holdings) if holdings else None
-        for topic, holdings in after.items()
-        if holdings != before[topic]
-    }

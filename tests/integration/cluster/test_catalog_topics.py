@@ -13,7 +13,7 @@ from broker import other_groups
 from broker.catalog import directory, reporter
 from broker.replicated import catalog_commands, topic_groups
 from broker.replicated.catalog_table import read_row
-from broker.replicated.catalog_topics import holders_of, key_of, reported
+from broker.replicated.catalog_topics import key_of, reported
 from broker.replicated.commands import encode_entry
 from dledger.catalog import NO_VERSION, Change, Outcome, Page, Row, Status
 from dledger.codes import RequestCode as Code
@@ -69,25 +69,26 @@ async def subscribe(groups, name, topic, group):
 
 async def holders(groups, name, topic, expected):
     rows = (await groups.leader(name)).store.rows
-    await until(lambda: sorted(holders_of(rows, topic).holdings) == expected)
-    return holders_of(rows, topic)
+    await until(lambda: [it for it, of in reported(rows, topic).items() if of.topic_id] == expected)
 
 
-async def test_the_version_of_the_holders_changes_only_with_them(tmp_path):
+async def test_a_report_changes_only_the_row_of_its_member(tmp_path):
     async with broker_groups(tmp_path, A, B, C) as groups:
         await groups.owner()
-        for name in (A, B):
-            await create(groups, name, "t")
-        first = await holders(groups, C, "t", [A, B])
+        await create(groups, A, "t")
+        await create(groups, B, "t")
+        await holders(groups, C, "t", [A, B])
+        await asyncio.sleep(15)
+        rows, before = (await groups.leader(C)).store.rows, await groups.rows(C)
+        first = reported(rows, "t")[B].topic_id
         await commit(groups, B, "t", "g")
-        rows = (await groups.leader(C)).store.rows
         await until(lambda: reported(rows, "t")[B].groups == ["g"])
-        assert holders_of(rows, "t") == first
+        assert reported(rows, "t")[B].topic_id == first
 
         await delete(groups, B, "t")
         await create(groups, B, "t")
-        await until(lambda: holders_of(rows, "t").holdings.get(B, ()) > first.holdings[B])
-        assert holders_of(rows, "t").version > first.version
+        await until(lambda: reported(rows, "t")[B].topic_id > first)
+        assert [row.key for row in await groups.rows(C) if row not in before] == [key_of("t", B)]
 
 
 async def test_a_topic_from_the_owners_outage_is_reported_afterwards(tmp_path):
@@ -131,7 +132,7 @@ async def test_a_member_corrects_a_row_that_a_late_report_has_left(tmp_path):
 
 @pytest.mark.parametrize(
     ("key", "value"),
-    [(key_of("t", B), b"\xc1"), (key_of("t", A), encode(Facts())), ("holders/t", encode({}))],
+    [(key_of("t", B), b"\xc1"), (key_of("t", A), encode(Facts()))],
 )
 async def test_the_owner_refuses_an_unreadable_row_and_that_of_another_member(tmp_path, key, value):
     async with broker_groups(tmp_path, A, B) as groups:
