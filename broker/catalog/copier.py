@@ -24,6 +24,7 @@ class Copier:
         self._context = context
         self._peers = peers
         self._lock = asyncio.Lock()  # there is one spare
+        self._catching_up = asyncio.Lock()  # in a round, many members state the same greater copy
 
     async def fetch(self, name: str, wait_s: float = 0.0) -> Status:
         """Take a member's copy if it is greater, and return that member's status.
@@ -54,7 +55,10 @@ class Copier:
         own = self._peers.status()
         greater = [it for it in statuses if it.version > own.version]
         if usable := [it for it in greater if not rules.is_foreign(own, it)]:
-            await self.fetch(max(usable, key=lambda it: it.version).name)
+            greatest = max(usable, key=lambda it: it.version)
+            async with self._catching_up:
+                if greatest.version > self._peers.status().version:
+                    await self.fetch(greatest.name)
 
     async def join(self, other: Status) -> None:
         """Drop the copy, and belong to the catalog of another member."""

@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -40,6 +40,7 @@ from dledger.topic_facts import Facts, Settings, TopicKey
 
 TIMEOUT_S: Final = 2.0
 BRIEF_TIMEOUT_S: Final = 0.5  # for a member whose response is not needed
+TURN_S: Final = 0.25  # how long a caller waits for a round that it can share
 BINDING_S: Final = 10.0  # a client binds a queue in all broker groups within this time
 
 
@@ -86,6 +87,9 @@ class Rounds(Service):
         self._storing = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by member
         self._positions: dict[str, tuple[int, int]] = {}  # of the stored message of each member
         self._binding_s: dict[str, float] = {}  # by exchange: when a change was last announced
+        self._turn = asyncio.Lock()
+        self._begun_count = 0  # of the rounds with all members
+        self._shared = 0, False, Round()  # the number, `lists` and outcome of one without silence
 
     def is_alone(self) -> bool:
         """Return whether a round would ask nobody, unless the nameservers list a new member."""
@@ -122,6 +126,8 @@ class Rounds(Service):
     ) -> Round:
         """Exchange facts with the other members that are not forgotten.
 
+        Concurrent callers share a round that begins after their calls, if all members respond.
+
         Args:
             is_needed: Whether to wait the full time for a member.
             lists: Whether to read the nameservers' lists even if all members of the copy respond.
@@ -130,6 +136,24 @@ class Rounds(Service):
         Raises:
             DLedgerError: As for `RaftNode.submit`.
         """
+        if only is not None or self.latest.silent:
+            return await self._run(is_needed, lists, only)
+        earlier_count = self._begun_count
+        async with AsyncExitStack() as turn:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(TURN_S):
+                    await turn.enter_async_context(self._turn)
+            number, has_listed, found = self._shared
+            if number <= earlier_count or (lists and not has_listed):
+                number = self._begun_count = self._begun_count + 1
+                found = await self._run(is_needed, lists, None)
+                if not found.silent:
+                    self._shared = number, lists, found
+            return found
+
+    async def _run(
+        self, is_needed: Callable[[str], bool], lists: bool, only: Collection[str] | None
+    ) -> Round:
         found, asked = Round(), {self._context.config.broker_name}
 
         async def ask(listed: Collection[str] = ()) -> None:

@@ -270,22 +270,101 @@ async def test_kept_messages_stay_until_every_member_is_upgraded(tmp_path, monke
             assert await may_delete(groups, B, "kept")
 
 
+def count_requests(monkeypatch):
+    request, counts = RemotingClient.request, Counter()
+
+    def counted(client, address, code, *others, **options):
+        counts[code] += 1
+        return request(client, address, code, *others, **options)
+
+    monkeypatch.setattr(RemotingClient, "request", counted)
+    return counts
+
+
 async def test_idle_members_with_topics_only_wait_for_the_owner(tmp_path, monkeypatch):
     async with broker_groups(tmp_path, A, B, C) as groups:
         await groups.owner()
         for name in (A, B, C):
             await fill(groups, name, "t")
         await asyncio.sleep(30)
-        request, counts = RemotingClient.request, Counter()
-
-        def counted(client, address, code, *others, **options):
-            counts[code] += 1
-            return request(client, address, code, *others, **options)
-
-        monkeypatch.setattr(RemotingClient, "request", counted)
+        counts = count_requests(monkeypatch)
         await asyncio.sleep(120)
         assert counts[Code.FETCH_CATALOG]
         assert counts[Code.EXCHANGE_FACTS] == counts[Code.CHANGE_CATALOG] == 0
+
+
+async def rounds_of(groups, name):
+    await groups.owner()
+    await asyncio.sleep(15)
+    return (await groups.leader(name))._services.other_holders._rounds
+
+
+async def test_concurrent_creations_share_rounds(tmp_path, monkeypatch):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        await rounds_of(groups, C)
+        counts, topics = count_requests(monkeypatch), [f"t{number}" for number in range(10)]
+        await asyncio.gather(*(create(groups, C, topic) for topic in topics))
+        assert counts[Code.EXCHANGE_FACTS] == 2 * 2
+        view = (await groups.leader(B))._services.other_holders.view
+        assert view.is_known(C)
+        assert all(view.may_hold(C, topic) for topic in topics)
+
+
+async def test_a_caller_does_not_share_a_round_that_has_begun(tmp_path, monkeypatch):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        rounds = await rounds_of(groups, C)
+        await groups.stop(A)  # so that no report arrives
+        monkeypatch.setattr(rounds, "known", lambda: {B})
+        receive, has_response, may_end = rounds._receive, asyncio.Event(), asyncio.Event()
+
+        async def receive_late(*arguments, **options):
+            has_response.set()
+            await may_end.wait()
+            await receive(*arguments, **options)
+
+        monkeypatch.setattr(rounds, "_receive", receive_late)
+        first = asyncio.create_task(rounds.run())
+        await has_response.wait()
+        await subscribe(groups, B, "t", "slow")
+        may_end.set()
+        await rounds.run()
+        assert rounds.view.groups("t") == {"slow"}
+        await first
+
+
+async def test_a_caller_that_needs_the_lists_shares_no_round_without_them(tmp_path, monkeypatch):
+    async with broker_groups(tmp_path, A, B) as groups:
+        rounds = await rounds_of(groups, B)
+        monkeypatch.setattr(directory, "_read", lambda _: asyncio.sleep(0, directory.Directory()))
+        *_, last = await asyncio.gather(rounds.run(), rounds.run(), rounds.run(lists=True))
+        assert not last.is_listed
+
+
+async def test_a_slow_member_delays_concurrent_callers_once(tmp_path, monkeypatch):
+    async with broker_groups(tmp_path, A, B) as groups:
+        rounds, now_s = await rounds_of(groups, A), asyncio.get_running_loop().time
+        raft = (await groups.leader(B)).raft
+        monkeypatch.setattr(raft, "read_barrier", lambda: asyncio.sleep(1))
+        began_s = now_s()
+        *brief, patient = await asyncio.gather(
+            *(rounds.run(lambda _: False) for _ in range(5)), rounds.run()
+        )
+        assert all(B in each.silent for each in brief)
+        assert patient.responded == {B}
+        assert now_s() - began_s < 1.5
+
+
+async def test_a_greater_copy_that_many_members_state_is_fetched_once(tmp_path, monkeypatch):
+    async with broker_groups(tmp_path, A, B, C) as groups:
+        await rounds_of(groups, C)
+        owner, catalog = await groups.catalog(A), await groups.catalog(C)
+        await owner.change(Change({"other/1": b"x"}))
+        await until(lambda: catalog.peers.status().version == owner.peers.status().version)
+        await owner.change(Change({"other/2": b"x"}))  # while the members pause
+        counts, greater = count_requests(monkeypatch), owner.peers.status()
+        await asyncio.gather(*(catalog.copier.fetch_greatest([greater]) for _ in range(5)))
+        assert catalog.peers.status().version == greater.version
+        assert counts[Code.FETCH_CATALOG] == 1
 
 
 # --- doubts -----------------------------------------------------------------------------------
