@@ -5,44 +5,65 @@
 
 The real servers and clients run in one process, on a virtual clock and network unless `--real` is
 given. Every broker group has one replica and all topics, half of which are kept until consumed. The
-program counts the requests that brokers and nameservers receive, and subtracts those of an idle
-period of the same length. The exit code is 1 if a cost is above 1.5 times that in the first row.
+topics are written directly to each log, and reach the catalog by ordinary reports.
+
+The program counts the requests that brokers and nameservers receive, and subtracts those of an idle
+period of the same length. The exit code is 1 if one of the first three costs is above 1.5 times
+that in the first row. The others are for planning: see docs/operations/capacity.md.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import logging
 import sys
 import tempfile
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from itertools import batched
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
+from broker.replicated.catalog_topics import reported
+from broker.replicated.commands import encode_put_topic
 from dledger import AsyncAdmin, AsyncProducer, AsyncSimpleConsumer, Message
+from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.codes import RequestCode
+from dledger.model import TopicConfig
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from tests.support.broker_groups import broker_groups
+from tests.support.broker_groups import BrokerGroups, broker_groups
 from tests.support.virtual_time import run_simulated
 
 PERIOD_S = 30.0  # a multiple of the long polls' and the registrations' intervals
 MESSAGES = 300
 WORKERS = 4
 RATIO_MAX = 1.5
+ROWS_PER_DELTA = 1000  # more would make each member fetch the whole catalog
 
 
 class Costs(NamedTuple):
-    """Numbers of requests. `idle` is per second and broker group, `busiest` what one receives."""
+    """Numbers of requests.
+
+    Attributes:
+        idle: Per second and broker group.
+        busiest: Per idle second, at the leader that receives most.
+        expiring: Like `idle`, in addition, if every pass of retention finds expired messages.
+        worker: Like `idle`, in addition, for each worker that waits for jobs.
+        creation: Of one topic in all broker groups, with the reports and fetches.
+    """
 
     job: float
     send_with_id: float
     idle: float
     busiest: float
+    expiring: float
+    worker: float
+    creation: float
 
 
 type Counts = Counter[tuple[int, int]]  # by the server's port and the request code
@@ -75,10 +96,7 @@ async def measure(directory: Path, group_count: int, topic_count: int) -> Costs:
         groups = await stack.enter_async_context(broker_groups(directory, *names))
         await groups.owner()
         at = {"nameserver": groups.addresses}
-        topics = ["jobs", "ids", *map("t{}".format, range(2, topic_count))]
-        async with AsyncAdmin(**at) as admin:
-            for number, topic in enumerate(topics):
-                await admin.create_topic(topic, queue_count=1, keep_until_consumed=number % 2 == 0)
+        await _store_topics(groups, ["jobs", "ids", *map("t{}".format, range(2, topic_count))])
         await period()
         idle = await period() + await period()
         _explain(f"{group_count} groups, idle for {2 * PERIOD_S:g} s", idle)
@@ -87,7 +105,20 @@ async def measure(directory: Path, group_count: int, topic_count: int) -> Costs:
             received[port] += count
         del received[groups.nameservers[0].port]
 
+        admin = await stack.enter_async_context(AsyncAdmin(**at))
+
+        async def create(number: int) -> None:
+            if number == 0:
+                await admin.create_topic("brief", queue_count=1, retention_s=1)
+
+        creating = await period(create)
+        _explain("one creation", creating)
+
         producer = await stack.enter_async_context(AsyncProducer(**at))
+        await period(lambda _: producer.send(Message("brief", b"x")))
+        expiring = await period(lambda _: producer.send(Message("brief", b"x")))
+        _explain(f"{MESSAGES} sends that expire", expiring)
+        await period()
 
         await period(lambda number: producer.send(Message("ids", b"x"), dedup_id=f"a{number}"))
         with_ids = await period(lambda it: producer.send(Message("ids", b"x"), dedup_id=f"b{it}"))
@@ -102,6 +133,7 @@ async def measure(directory: Path, group_count: int, topic_count: int) -> Costs:
         runs = asyncio.gather(*(worker.run(done.append) for worker in workers))
         await period(lambda _: producer.send(Message("jobs", b"x")))
         waiting = await period()
+        _explain(f"{WORKERS} waiting workers", waiting)
         done.clear()
         working = await period(lambda _: producer.send(Message("jobs", b"x")))
         _explain(f"{MESSAGES} jobs", working)
@@ -114,7 +146,33 @@ async def measure(directory: Path, group_count: int, topic_count: int) -> Costs:
         send_with_id=(with_ids.total() - idle.total() / 2) / MESSAGES,
         idle=idle.total() / (2 * PERIOD_S) / group_count,
         busiest=max(received.values(), default=0) / (2 * PERIOD_S),
+        expiring=(expiring.total() - MESSAGES - idle.total() / 2) / PERIOD_S / group_count,
+        worker=(waiting.total() - idle.total() / 2) / PERIOD_S / group_count / WORKERS,
+        creation=creating.total() - idle.total() / 2,
     )
+
+
+async def _store_topics(groups: BrokerGroups, names: list[str]) -> None:
+    """Give topics to all broker groups without rounds, and wait until all copies have them."""
+    leaders = [await groups.leader(name) for name in groups.running]
+    configs = [
+        TopicConfig(
+            name=name,
+            read_queue_count=1,
+            write_queue_count=1,
+            attributes={} if number % 2 else {KEEP_UNTIL_CONSUMED: "true"},
+        )
+        for number, name in enumerate(names)
+    ]
+    for some in batched(configs, max(1, ROWS_PER_DELTA // len(leaders)), strict=False):
+        entries = [encode_put_topic(config) for config in some]
+        await asyncio.gather(*(each.raft.submit(entry) for each in leaders for entry in entries))
+        while not all(  # noqa: ASYNC110
+            len(reported(each.store.rows, some[-1].name)) == len(leaders) for each in leaders
+        ):
+            await asyncio.sleep(0.5)
+        gc.freeze()  # or the collector would spend most of the time on the brokers' caches
+        print(f"stored {some[-1].name}", end="\r", file=sys.stderr, flush=True)
 
 
 def _explain(title: str, counts: Counts) -> None:
@@ -134,7 +192,7 @@ def main() -> int:
     options = parser.parse_args()
     logging.disable(logging.WARNING)
     run, rows = asyncio.run if options.real else run_simulated, []
-    print("| Broker groups | Per job | Per send with an id | Idle, per group and s | Busiest |")
+    print("| groups | " + " | ".join(Costs._fields) + " |")
     for count in options.groups:
         with tempfile.TemporaryDirectory(prefix="dledger-groups-") as folder:
             rows.append(costs := run(measure(Path(folder), count, options.topics)))
