@@ -9,6 +9,7 @@ from jepsen_tests.sim.application.scenario import (
     BROKER_NAMES,
     AddBrokerGroup,
     ExtendTopic,
+    LoseOwner,
     MoveCatalog,
     RetireBrokerGroup,
 )
@@ -37,6 +38,14 @@ def draw(draft: Draft) -> None:
         )
     for _ in range(random.choice((0, 1, 2, 4))):
         draft.add(MoveCatalog, broker_names=tuple(random.sample(names, random.choice((1, 2)))))
+
+
+def draw_lost_owner(draft: Draft) -> None:
+    """Lose an owner of the catalog, unless all names of broker groups are in use."""
+    random = draft.random
+    if unused := [name for name in BROKER_NAMES[1:] if name not in draft.broker_names]:
+        periods = {"owning_s": random.choice((0.0, 0.5, 3.0)), "down_s": random.choice((0.0, 12.0))}
+        draft.add(LoseOwner, broker_name=unused[0], **periods)
 
 
 def _place_topics(draft: Draft, names: tuple[str, ...]) -> None:

@@ -46,6 +46,7 @@ from jepsen_tests.sim.application.scenario import (
 LARGE_CLUSTERS: Final = 1_000_000  # a `first_seed`
 ID_HOMES: Final = 1_020_000  # another
 MISSED_DELETIONS: Final = 2_000_100  # another
+LOST_OWNERS: Final = 2_000_500  # another
 _FEATURE_COUNTS: Final = (4, 6, 8, 10, 12, 16)
 _TOPIC_NAMES: Final = {"priority": "jobs", "lite": "chats"}
 _POLICY_VALUES: Final[dict[str, tuple[float, ...]]] = {
@@ -711,6 +712,15 @@ FEATURES: Final = (
     Feature("missed-deletion", _missed_deletion, evidence.handed_off, 2.0, MISSED_DELETIONS),
     Feature("exchanges", celery_features.draw, evidence.done(steps.Publish), 4.0, LARGE_CLUSTERS),
     *map(_upgrade_feature, upgrades.EXCLUDED),
+    Feature(
+        "lost-owner",
+        broker_groups.draw_lost_owner,
+        evidence.done(steps.LoseOwner),
+        2.0,
+        LOST_OWNERS,
+        # Celery could create an exchange in it, and an older version has no catalog.
+        ("exchanges", "upgrade-from-3", "upgrade-from-4"),
+    ),
 )
 # The product refuses these on one topic. The names are in the order of `FEATURES`.
 REFUSED_PAIRS: Final = frozenset(

@@ -445,6 +445,16 @@ class Operator:
 
         await asyncio.gather(*(move(it) for it in step.broker_names if it in self._cluster.running))
 
+    @_run.register
+    async def _lose_owner(self, step: steps.LoseOwner) -> None:
+        cluster, name = self._cluster, step.broker_name
+        cluster.start_broker_group(name)
+        await self._repeat(lambda: self.admin.catalog().move(name))
+        await asyncio.sleep(step.owning_s)
+        cluster.stop_broker_group(name)
+        await asyncio.sleep(step.down_s)
+        await self._repeat(partial(self._forget, name))
+
     async def _move_both_ways(self, name: str) -> None:
         """Move delayed messages between a broker group and another one."""
 

@@ -420,6 +420,15 @@ class MoveCatalog(OperatorStep):
 
 
 @dataclass(frozen=True, kw_only=True)
+class LoseOwner(OperatorStep):
+    """Move the catalog to a new broker group without topics, lose that for good, and forget it."""
+
+    broker_name: str
+    owning_s: float
+    down_s: float
+
+
+@dataclass(frozen=True, kw_only=True)
 class ReplaceReplica(OperatorStep):
     """Remove a replica, erase its disk and add it again."""
 
@@ -561,7 +570,9 @@ class Scenario:
     @property
     def broker_names(self) -> tuple[str, ...]:
         """The broker groups that have machines: at least two, of which one may never run."""
-        added = (step.broker_name for step in self.steps if isinstance(step, AddBrokerGroup))
+        added = (
+            step.broker_name for step in self.steps if isinstance(step, AddBrokerGroup | LoseOwner)
+        )
         counts = (BROKER_NAMES.index(name) + 1 for name in added)
         return BROKER_NAMES[: max(2, self.cluster.broker_groups, *counts)]
 

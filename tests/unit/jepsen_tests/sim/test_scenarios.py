@@ -7,7 +7,7 @@ from jepsen_tests.sim.application.features import (
     FEATURES,
     ID_HOMES,
     LARGE_CLUSTERS,
-    MISSED_DELETIONS,
+    LOST_OWNERS,
     REFUSED_PAIRS,
     Feature,
     chosen_features,
@@ -25,7 +25,7 @@ OPTIONAL = {feature.name for feature in FEATURES if feature.evidence is not None
 
 def test_each_seed_switches_most_features_off_and_all_features_occur():
     seeds = [*range(LARGE_CLUSTERS, LARGE_CLUSTERS + 540), *range(ID_HOMES, ID_HOMES + 60)]
-    seeds += range(MISSED_DELETIONS, MISSED_DELETIONS + 100)
+    seeds += range(LOST_OWNERS, LOST_OWNERS + 100)
     chosen = [*map(chosen_features, seeds)]
     assert max(map(len, chosen)) < len(OPTIONAL) / 2
     counts = Counter(name for names in chosen for name in names)
