@@ -165,6 +165,7 @@ class Services:
     creator: AutoCreator
     catalog: Catalog
     reporter: Reporter
+    handoff: DeletionHandoff
     live: LiveSettings
     topics: TopicChanges
     other_groups: OtherGroups
@@ -453,6 +454,9 @@ def make_services(
     raft.on_members_changed = registrar.members_changed
     access = AccessRows(context, catalog)
     handoff = DeletionHandoff(context, catalog.peers, rounds, other_groups)
+    late_deletions = LateDeletionHandlers(
+        context, catalog.peers, view, other_groups, reader, topics.is_pinned
+    )
     findings = FindingsHandlers(
         context,
         [
@@ -463,7 +467,7 @@ def make_services(
             DeliveryFindings(context, deliveries),
             JobFindings(context),
             UndeliveredFindings(context),
-            CatalogFindings(context, catalog, access),
+            CatalogFindings(context, catalog, access, handoff),
         ],
     )
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)
@@ -506,6 +510,7 @@ def make_services(
         reporter,
         other_holders,
         handoff,
+        late_deletions,
     )
     handlers = (
         sends,
@@ -524,7 +529,7 @@ def make_services(
         TopicHandlers(context, reader, topics, creations.clearing, other_holders, handoff.record),
         GroupHandlers(context, rounds.announce, handoff.record),
         ReleaseHandlers(context, handoff.record),
-        LateDeletionHandlers(context, catalog.peers, other_groups, reader, topics.is_pinned),
+        late_deletions,
         FilterHandlers(context),
         subscribers,
         rounds,
@@ -594,6 +599,7 @@ def make_services(
         creator=creator,
         catalog=catalog,
         reporter=reporter,
+        handoff=handoff,
         live=live,
         topics=topics,
         other_groups=other_groups,

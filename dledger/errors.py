@@ -455,7 +455,7 @@ class TooLateToRecallError(BrokerResponseError, NotFoundError):
     """A delayed message cannot be recalled because it was already delivered or recalled."""
 
 
-RECORDED: Final = "; it will get the deletion when it returns"
+RECORDED: Final = "; the change is recorded, and is sent to it when it returns"
 
 
 class PartlyDoneError(ClientError):

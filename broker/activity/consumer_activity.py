@@ -105,6 +105,11 @@ class Activity:
             self._moves.put(queue.group, queue, (offset, 0 if known is None else now_ms))
         return 0 if known is None else offset - known[0]
 
+    def has_consumed(self, group: str, topic: str) -> bool:
+        """Return whether a consumer group has popped or committed in a topic. Cost: a scan."""
+        queues = (*self._moves, *(queue for queue, _ in self._pops))
+        return any(queue[:2] == (group, topic) for queue in queues)
+
     def moved_ms(self, queue: GroupQueue) -> int:
         """Return when a consumer group's offset in a queue last changed, or 0 if not seen."""
         return self._moves.get(queue, (0, 0))[1]

@@ -27,6 +27,7 @@ from broker.replicated import bindings, topic_groups
 from broker.replicated.catalog_topics import COMPLETE
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level, LevelTooLowError
+from broker.replicated.missed_deletions import is_missed
 from broker.replicated.topic_groups import HERE, ChangeTopicGroups, has_group_table
 from broker.scheduling.time_slices import paced
 from broker.system_topics import dead_letter_topic_config
@@ -146,9 +147,8 @@ class Adoption:
         current = {it for it in others if (it in asked.responded if asked else it not in silent)}
         holders = {member: facts for member, facts in others.items() if facts.topic_id}
         if name.startswith(DEAD_LETTER_PREFIX) and store.topic(name) is None:
-            yield from self._dead_letter_steps(
-                name, {it: holders[it] for it in current & {*holders}}
-            )
+            informed = {it for it in current & {*holders} if not is_missed(store.rows, it, name)}
+            yield from self._dead_letter_steps(name, {it: holders[it] for it in informed})
         may_adopt = store.topic(name) and not self._is_being_reset(name)
         if may_adopt and (lacking := self._lacking(name, holders)):
             yield partial(adopt_attributes, context, name, lacking, ",".join(holders))
@@ -226,7 +226,7 @@ class Adoption:
         A queue that is being bound starts at the end. A provisional exchange would take a queue
         with offsets but no rules for one whose workers read it.
         """
-        found = self._sources(topic.name)
+        found, rows = self._sources(topic.name), self._context.store.rows
         is_waiting = is_provisional(self._context, topic)
         is_being_bound = self._rounds.is_being_bound(topic.name)
         for member, facts in others.items():
@@ -234,6 +234,7 @@ class Adoption:
             new = set(facts.groups).difference(found.get(HERE, ()), found.get(source, ()))
             if member not in current if is_waiting else is_being_bound:
                 new.difference_update(facts.bindings)
+            new -= {it for it in new for of in ("", topic.name) if is_missed(rows, member, of, it)}
             yield from self._group_steps(topic.name, source, new, set())
 
     def _group_steps(self, name: str, source: str, new: set[str], gone: set[str]) -> Iterator[Step]:

@@ -1,13 +1,14 @@
 """The handoff of deletions to the members that have missed them. Leader only.
 
-One member that has applied a deletion records it in its own log, so this needs no owner.
+Each member that has applied a deletion records it in its own log, so this needs no owner. Until
+the handoff, it does not adopt what was deleted from the facts of the member that has missed it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -24,7 +25,7 @@ from broker.replicated.missed_deletions import Missed
 from broker.service import Service
 from dledger.codes import EXT_MISSED_BY
 from dledger.codes import RequestCode as Code
-from dledger.remoting.bodies.catalog import LateDeletion
+from dledger.remoting.bodies.catalog import LateDeletion, Receipt
 from dledger.remoting.bodies.migration import decode_body
 from dledger.remoting.commands import Command
 from dledger.topic_facts import Deletion
@@ -33,10 +34,15 @@ logger = logging.getLogger(__name__)
 
 TASK: Final = "hand-off-deletions"
 RETRY_S: Final = 2.0
+DECLINED_S: Final = 10.0
 
 
 class DeletionHandoff(Service):
-    """The recorder and sender of missed deletions."""
+    """The recorder and sender of missed deletions.
+
+    Attributes:
+        declined: Those that a member has declined, each with the reason.
+    """
 
     def __init__(
         self, context: BrokerContext, peers: Peers, rounds: Rounds, others: OtherGroups
@@ -45,6 +51,7 @@ class DeletionHandoff(Service):
         self._peers = peers
         self._rounds = rounds
         self._others = others
+        self.declined: dict[Missed, str] = {}
         self._wanted = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -88,22 +95,28 @@ class DeletionHandoff(Service):
     async def _run(self) -> None:
         while True:
             self._wanted.clear()
-            by_member = defaultdict[str, list[Missed]](list)
-            for missed in missed_deletions.read_all(self._context.store.rows):
-                by_member[missed.member].append(missed)
-            for name, due in by_member.items():
+            rows = missed_deletions.read_all(self._context.store.rows)
+            self.declined = {it: self.declined[it] for it in rows if it in self.declined}
+            for name in sorted({it.member for it in rows}):
                 with self._context.tasks.health.attempt(TASK):
-                    await self._hand_off(name, due)
-            await (asyncio.sleep(RETRY_S) if by_member else self._wanted.wait())
+                    await self._hand_off(name, [it for it in rows if it.member == name])
+            pause_s = RETRY_S if len(rows) > len(self.declined) else DECLINED_S
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._wanted.wait(), pause_s if rows else None)
 
     async def _hand_off(self, name: str, due: list[Missed]) -> None:
         is_silent = False
         for missed in due:
             if self._rounds.is_removed(name) or self._is_undone(missed.deletion):
                 logger.warning("a missed deletion was dropped: member=%s %s", name, missed.deletion)
-            elif is_silent or (is_silent := not await self._send(missed)):
+            elif is_silent or (obstacle := await self._send(missed)) is None:
+                is_silent = True
+                continue
+            elif obstacle:
+                self.declined.setdefault(missed, obstacle)
                 continue
             await self._peers.commit(StoreMissed(missed, is_done=True))
+            self.declined.pop(missed, None)
 
     def _is_undone(self, deletion: Deletion) -> bool:
         """Return whether the deleted topic, consumer group or subscription exists here again."""
@@ -112,18 +125,22 @@ class DeletionHandoff(Service):
             return topic_groups.HERE in topic_groups.sources_of(store.rows, topic, group)
         return (store.group(group) if group else store.topic(topic)) is not None
 
-    async def _send(self, missed: Missed) -> bool:
-        """Return False if the member is silent.
+    async def _send(self, missed: Missed) -> str | None:
+        """Return why the member has declined, "" if nothing is left there, or None if it is silent.
 
-        Its clock is read before the deletion's age, so the converted time errs early.
+        Its clock is read before the deletion's age, so the converted time errs early. A declined
+        deletion gets the time 0, which only asks whether it was repeated.
         """
-        name, code = missed.member, Code.APPLY_MISSED_DELETION
-        try:
-            clock_ms = decode_body(await self._others.call(name, code, []), int)
+
+        async def call(*late: LateDeletion) -> Receipt:
+            body = await self._others.call(missed.member, Code.APPLY_MISSED_DELETION, late)
+            return decode_body(body, Receipt)
+
+        with suppress(TargetUnavailableError):
+            clock_ms = (await call()).clock_ms
             age_ms = self._context.clock.wall_ms() - missed.deleted_ms
+            is_dated = 0 <= age_ms <= clock_ms and missed not in self.declined
             if not self._is_undone(missed.deletion):
-                deleted_ms = max(0, clock_ms - age_ms) if age_ms >= 0 else 0
-                await self._others.call(name, code, [LateDeletion(missed.deletion, deleted_ms)])
-        except TargetUnavailableError:
-            return False
-        return True
+                late = LateDeletion(missed.deletion, clock_ms - age_ms if is_dated else 0)
+                return (await call(late)).obstacle
+        return None

@@ -33,10 +33,11 @@ decode_facts = Decoder(Facts).decode
 
 
 class Trusted(NamedTuple):
-    """The members that a leader has not doubted, and its generation and term."""
+    """The members that a leader has not doubted, its generation and term, and their start."""
 
     term: tuple[int, int] = (0, 0)
     members: tuple[str, ...] = ()
+    began_ms: int = 0
 
 
 def reported(rows: Rows, topic: str) -> dict[str, Facts]:

@@ -34,7 +34,7 @@ class DeleteTopic(msgspec.Struct, frozen=True, array_like=True):
 
     From `Level.GROUP_FILTERS`, the leader states its wall clock, and whether the nameservers have
     pinned the topic's queues. Both go into the topic's `TopicGeneration`. With `if_end`, the topic
-    stays if it has delayed messages, or if the sum of its queues' end offsets differs.
+    stays if it has delayed messages, or if `queue_deletion.end_of` differs.
     """
 
     name: _Name

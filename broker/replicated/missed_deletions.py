@@ -36,6 +36,13 @@ def read_all(rows: Rows) -> list[Missed]:
     return [_decode(raw) for _, raw in rows.scan(CATALOG, _PREFIX, limit=COUNT_MAX)]
 
 
+def is_missed(rows: Rows, member: str, topic: str = "", group: str = "") -> bool:
+    """Return whether a member has missed a deletion, or with both names a release."""
+    return (
+        rows.get(CATALOG, _key(Missed(member, Deletion(topic=topic, group=group), 0))) is not None
+    )
+
+
 def put(rows: RowChanges, missed: Missed) -> bool:
     """Store a row in place of that of an earlier deletion. Return False if there is no room."""
     key, count = _key(missed), len(rows.scan(CATALOG, _PREFIX, limit=COUNT_MAX))

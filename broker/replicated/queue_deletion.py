@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from broker.replicated import bindings, topic_groups
 from broker.replicated.metadata_commands import DeleteQueue
+from broker.replicated.transaction_table import HALF_TOPIC
 from broker.system_topics import retry_topic
 from dledger.model import TopicConfig
+from store.state.state_store import StateStore
 from store.state.write_batch import WriteBatch
 
 
@@ -18,10 +20,19 @@ def may_delete(batch: WriteBatch, command: DeleteQueue) -> bool:
     return not (command.if_empty and any(_has_backlog(batch, queue, it) for it in sorted(sources)))
 
 
+def end_of(state: StateStore | WriteBatch, topic: TopicConfig) -> int:
+    """Return a number that grows with each message of a topic, and with any half message."""
+    topics = filter(None, (topic, state.topic(HALF_TOPIC)))
+    return sum(
+        state.queue_bounds(it.topic_id, at)[1] for it in topics for at in range(it.queue_count)
+    )
+
+
 def has_grown(batch: WriteBatch, topic: TopicConfig, end: int | None) -> bool:
     """Return whether a topic fails the condition `DeleteTopic.if_end`."""
-    ends = (batch.queue_bounds(topic.topic_id, at)[1] for at in range(topic.queue_count))
-    return end is not None and (sum(ends) != end or batch.timers.count_of(topic.name) > 0)
+    return end is not None and (
+        end_of(batch, topic) != end or batch.timers.count_of(topic.name) > 0
+    )
 
 
 def _has_backlog(batch: WriteBatch, group: str, name: str) -> bool:

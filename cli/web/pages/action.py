@@ -75,7 +75,10 @@ def _with_warning(preview: Preview, skipped: str) -> Preview:
     """Add to a preview that the unavailable broker groups `skipped` are left out."""
     if not skipped:
         return preview
-    warning = f"Unavailable, and neither counted here nor changed: broker group {skipped}."
+    warning = (
+        f"Unavailable, and neither counted here nor changed: broker group {skipped}. "
+        "Only the deletion of a topic or consumer group reaches it later."
+    )
     return replace(preview, effects=[warning, *preview.effects], basis=[warning, *preview.facts])
 
 

@@ -1,10 +1,11 @@
-"""Deletions in all broker groups. One of them records a deletion for those that are down."""
+"""Deletions in all broker groups. They record a deletion for those that are down."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 
+from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import EXT_MISSED_BY
 from dledger.errors import RECORDED, DLedgerError, PartlyDoneError
@@ -20,23 +21,26 @@ async def delete_everywhere(session: ClientSession, delete: Delete) -> dict[str,
         found = await session.change_groups(lambda name: delete(name, {}))
     except PartlyDoneError as error:
         silent = [name for name, it in error.failures.items() if it.retryable or not it.definite]
-        recorded = await _record(session, delete, error.done[0], silent)
+        recorded = await _record(session, delete, error.done, silent)
         raise PartlyDoneError(error.done, error.failures, recorded) from None
-    await _record(session, delete, min(found), ())
+    await _record(session, delete, found, ())
     return found
 
 
 async def _record(
-    session: ClientSession, delete: Delete, recorder: str, silent: Collection[str]
+    session: ClientSession, delete: Delete, done: Collection[str], silent: Collection[str]
 ) -> list[str]:
     """Return the broker groups that will receive the deletion."""
-    recorded: list[str] = []
-    if missed := sorted({*silent, *session.missing}):
-        with suppress(DLedgerError):  # the caller then repeats the deletion
-            response = await delete(recorder, {EXT_MISSED_BY: ",".join(missed)})
-            recorded = [it for it in missed if it in response.get(EXT_MISSED_BY, "").split(",")]
+    missed, recorded = sorted({*silent, *session.missing}), set[str]()
+
+    async def record(name: str) -> None:
+        response = await delete(name, {EXT_MISSED_BY: ",".join(missed)})
+        recorded.update(response.get(EXT_MISSED_BY, "").split(","))
+
+    with suppress(DLedgerError):  # without any record, the caller repeats the deletion
+        await fan_out(done if missed else (), record)
     session.missing = {
         name: why.removesuffix(RECORDED) + RECORDED * (name in recorded)
         for name, why in session.missing.items()
     }
-    return recorded
+    return [name for name in missed if name in recorded]

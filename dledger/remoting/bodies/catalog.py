@@ -54,6 +54,13 @@ class LateDeletion(Struct, frozen=True):
     deleted_ms: Count
 
 
+class Receipt(Struct, frozen=True):
+    """The response to APPLY_MISSED_DELETION: the wall clock, and why it was declined, or ""."""
+
+    clock_ms: Count
+    obstacle: str = ""
+
+
 class Response(Struct, frozen=True):
     """The response to any request between members."""
 

@@ -14,6 +14,7 @@ from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.forced_switch import RewindConsumers
 from broker.replicated.metadata_commands import DeleteTopic, TrimQueues
+from broker.replicated.queue_deletion import end_of
 from broker.replicated.unfinished_jobs import effective_minimums
 from dledger.errors import DLedgerError
 from dledger.message import Property, decode_stored
@@ -138,7 +139,7 @@ class Census:
                 ends = {queue: store.queues[queue][1] for queue in queues}
                 is_late = command.if_end is not None
                 has_timers = store.timers.count_of(topic.name.encode())
-                if not is_late or (sum(ends.values()) == command.if_end and not has_timers):
+                if not is_late or (end_of(store, topic) == command.if_end and not has_timers):
                     self._remove(store, log, ends, "topic-deleted", is_late=is_late)
 
     def _owner(self, log: Any) -> Host:

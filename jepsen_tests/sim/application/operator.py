@@ -189,7 +189,7 @@ class Operator:
     async def _await_handoff(self, operation: Operation) -> None:
         recorded_s = self._journal.now()
         while any(
-            (host := world.leader()) is None or read_all(host.app.broker.store.rows)
+            (host := world.leader()) is None or _has_missed_deletions(host.app.broker)
             for world in self._cluster.running.values()
         ):
             await self._pause_after(CommandError("a deletion has not been handed off"))
@@ -633,3 +633,8 @@ class Operator:
         self._activity = f"{self._step}: {type(error).__name__}: {error}"
         self._report(self._activity)
         await asyncio.sleep(_RETRY_S)
+
+
+def _has_missed_deletions(broker: Any) -> bool:
+    """Return whether a leader has recorded deletions that are neither applied nor declined."""
+    return bool({*read_all(broker.store.rows)} - broker._services.handoff.declined.keys())

@@ -8,6 +8,8 @@ import pytest
 from broker.catalog.late_deletions import LateDeletionHandlers
 from broker.catalog.other_holders import OtherHolders
 from broker.exchanges.handler import BindingHandlers
+from broker.replicated.queue_deletion import end_of
+from broker.topics.initial_offsets import delete_topic
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.draft import Draft
 from jepsen_tests.sim.application.features import draw_scenario
@@ -74,6 +76,12 @@ async def without_round(self, _topics):
     return set(self.held)
 
 
+async def delete_unconditionally(self, late):
+    store, name = self._context.store, late.deletion.topic
+    await delete_topic(self._context, name, if_end=end_of(store, store.topic(name)))
+    return ""
+
+
 FAULTS = {
     "a silent holder is skipped": (
         subscription_in_an_outage,
@@ -92,7 +100,7 @@ FAULTS = {
     ),
     "a late deletion takes later messages": (
         send_before_a_late_deletion,
-        (LateDeletionHandlers, "_is_later", lambda *_: False),
+        (LateDeletionHandlers, "_delete", delete_unconditionally),
         "retention",
     ),
 }
