@@ -31,8 +31,10 @@ from dledger.remoting.commands import Command
 from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
 from dledger.remoting.server import Connection
 
-# After a leader change, clients need a moment to register with the new leader.
-_REGISTER_TIMEOUT_S = 0.7
+# After a leader change, clients need a moment to register with the new leader. Go's client
+# first registers a second after its start, and can send requests before that. The wait must end
+# before the replier's send times out, by default after 3 s.
+_REGISTER_TIMEOUT_S = 1.5
 _REGISTER_POLL_S = 0.05  # doubles after each attempt
 _ABSENT_CLIENTS_MAX = 1024
 _PUSH_TIME = "PUSH_REPLY_TIME"

@@ -194,6 +194,34 @@ def test_producers_connected_to_the_old_leader_get_replies_and_checks(tmp_path):
     asyncio.run(run())
 
 
+def test_a_reply_waits_for_the_first_heartbeat_of_a_new_producer(tmp_path):
+    first_heartbeat_s = 1.0  # after the start of Go's client, which sends requests before that
+
+    async def run():
+        async with cluster(tmp_path) as group:
+            await group.create_topic("t")
+            leader = await group.leader()
+            producer, other = Producer(leader.address), TestClient(leader.address)
+            await sent(producer, b"the request")
+            replying = asyncio.create_task(
+                other.send(
+                    "DefaultCluster_REPLY_TOPIC",
+                    b"the answer",
+                    code=RequestCode.SEND_REPLY_MESSAGE_V2,
+                    properties={"REPLY_TO_CLIENT": "asking", "CORRELATION_ID": "7"},
+                )
+            )
+            await asyncio.wait([replying], timeout=first_heartbeat_s)
+            await producer.heartbeat("asking", "cg", {"t": "*"}, producers=["pg"])
+            answer = await replying
+            assert answer.code == 0, answer.remark
+            assert len(producer.pushed_of(RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT)) == 1
+            await other.close()
+            await producer.close()
+
+    asyncio.run(run())
+
+
 async def member_ids(address, group, language, version=JAVA_5_3_3):
     code = RequestCode.GET_CONSUMER_LIST_BY_GROUP
     answer = await call_as(

@@ -148,7 +148,7 @@ async def test_replies_to_requesters_that_have_gone_return_false_without_waiting
             asking = asyncio.create_task(gone.request(Message(topic, b"?"), timeout_s=900))
             [request] = await service.receive(wait_s=60)
             asking.cancel()
-        # The broker waits 0.7 s for a client that might still register: 70 s, were it every time.
+        # The broker waits 1.5 s for a client that might still register: 150 s, if it always did.
         async with asyncio.timeout(30):
             for number in range(50):
                 assert await producer.reply(request, b"!") is False
