@@ -143,7 +143,8 @@ def _ids_max(journal: Journal, sent: Sent, refused: Failure) -> int:
 def _may_count(journal: Journal, sent: Sent, stored_s: float, at_s: float) -> bool:
     """Return whether an id that was stored by one time may still count at another."""
     deletions = journal.find("delete-topic", topic=sent.topic, during=ALWAYS)
-    if any(stored_s <= each.begin_s and each.done_s <= at_s for each in deletions):
+    is_deleted = any(stored_s <= each.begin_s and each.done_s <= at_s for each in deletions)
+    if is_deleted and journal.scenario.cluster.old_level != 3:  # its ids outlive their topics
         return False
     window_s = max(journal.values(sent.topic, "dedup_window_s", sent.begin_s, stored_s))
     return journal.elapsed_min(stored_s, at_s - _ID_LAG_S) <= window_s * _ID_LATENESS
