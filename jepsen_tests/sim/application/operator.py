@@ -448,6 +448,8 @@ class Operator:
     @_run.register
     async def _lose_owner(self, step: steps.LoseOwner) -> None:
         cluster, name = self._cluster, step.broker_name
+        if self._journal.find("restore", during=ALWAYS):
+            return  # it was forgotten then, like every broker group that did not run
         cluster.start_broker_group(name)
         await self._repeat(lambda: self.admin.catalog().move(name))
         await asyncio.sleep(step.owning_s)
