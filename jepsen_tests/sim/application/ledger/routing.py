@@ -62,6 +62,11 @@ def queue_deletions(journal: Journal) -> Iterator[str]:
                 is_late
                 and task.end_s < deletion.begin_s
                 and not _is_lost(journal, deletion.begin_s)
+                and not any(
+                    each.begin_s >= deletion.done_s
+                    and _may_be_backdated(journal, each, receipts[-1].at_s)
+                    for each in _bindings(journal, task, queue)
+                )
             ):
                 yield f"{queue} was deleted at {deletion.done_s:.2f} s, but got {_describe(task)}"
 
