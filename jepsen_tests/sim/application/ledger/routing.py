@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 
 from jepsen_tests.sim.application.ledger.journal import LOSING, Journal, QueueChange, Task
-from jepsen_tests.sim.application.scenario import EXCHANGES
+from jepsen_tests.sim.application.scenario import EXCHANGES, AddBrokerGroup
 
 
 def matches(binding: QueueChange, task: Task) -> bool:
@@ -111,7 +111,10 @@ def _may_be_backdated(journal: Journal, binding: QueueChange, by_s: float) -> bo
     if journal.find(*LOSING, during=(0.0, by_s)):
         return True  # it may replace a lost one, or the task may have been recovered
     # A broker group that misses a binding copies it later, and does not know since when it holds.
-    return bool(journal.scenario.faults) and journal.scenario.has_several_broker_groups
+    # One that is starting to join the cluster makes a new exchange provisional.
+    scenario = journal.scenario
+    is_growing = any(isinstance(step, AddBrokerGroup) for step in scenario.steps)
+    return bool(scenario.faults or is_growing) and scenario.has_several_broker_groups
 
 
 def _is_addressed(task: Task, queue: str) -> bool:

@@ -40,7 +40,7 @@ from jepsen_tests.sim.application.ledger.outcomes import (
     output_id,
     owed,
 )
-from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES, Group
+from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES, Group, LoseOwner
 
 _TTL_LATENESS: Final = 1.03
 _TIMER_LATENESS_S: Final = 3.0
@@ -81,7 +81,12 @@ def accepted(journal: Journal) -> Iterator[str]:
     is_interrupted = journal.find("delete-topic", "retire", "restore", during=always)
     if scenario.faults or scenario.may_lack_room or is_interrupted:
         return
+    lost = [step.broker_name for step in scenario.steps if isinstance(step, LoseOwner)]
     for sent in journal.sent.values():
+        if "deduplication id must be looked up" in sent.error and any(
+            it in sent.error for it in lost
+        ):
+            continue  # a topic's first id needs all broker groups
         is_limited = min(journal.values(sent.topic, "backlog_messages_max", *always)) < math.inf
         is_limited = is_limited or limits.SIZE_REFUSAL in sent.error
         is_limited = is_limited or (bool(scenario.cluster.team_quota) and "[QUOTA]" in sent.error)
