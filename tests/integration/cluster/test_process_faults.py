@@ -213,7 +213,8 @@ def _tear(segment: Path) -> None:
     scanner = RecordScanner(
         memoryview(segment.read_bytes()), base, index=0, term=0, record_bytes_max=16 * MIB
     )
-    assert scanner.advance(1 << 40) is ScanStop.BLANK
+    if scanner.advance(1 << 40) is not ScanStop.BLANK:
+        return  # the kill itself has interrupted a write
     record = encode_record(base + scanner.position, scanner.index + 1, scanner.term, b"x" * 500)
     with segment.open("r+b") as file:
         file.seek(scanner.position)

@@ -34,6 +34,11 @@ KEPT = {
     "ack_and_send/forwarder.py:OutputForwarder": (LEADER_ONLY, None),
     "ack_and_send/rounds.py:CompletionRounds": ("requests in flight", None),
     "catalog/access.py:AccessRows": (LEADER_ONLY, None),
+    "catalog/deletion_handoff.py:DeletionHandoff": (LEADER_ONLY, None),
+    "catalog/late_deletions.py:LateDeletionHandlers": (
+        "a time from an earlier term can only make it decline",
+        "_appended_s _groups_s _topics_s",
+    ),
     "catalog/other_holders.py:OtherHolders": (LEADER_ONLY, None),
     "catalog/own_facts.py:OwnFacts": (LEADER_ONLY, None),
     "catalog/peers.py:Peers": (LEADER_ONLY, None),
