@@ -31,7 +31,7 @@ from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.catalog import MemberState, Status
 from dledger.codes import RequestCode as Code
-from dledger.errors import DLedgerError
+from dledger.errors import DLedgerError, NotLeaderError
 from dledger.remoting.bodies.catalog import FactsMessage
 from dledger.remoting.bodies.migration import Metadata, decode_body, encode_body
 from dledger.remoting.commands import Command
@@ -263,7 +263,7 @@ class Rounds(Service):
                         found.older.add(name)
                     self._end_silence(name)
                     return found.responded.add(name)
-            except FATAL_ERRORS:
+            except (*FATAL_ERRORS, NotLeaderError):  # this replica's own, so no silence
                 raise
             except DLedgerError as error:
                 reason = str(error)

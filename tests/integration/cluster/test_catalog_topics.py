@@ -17,7 +17,7 @@ from broker.replicated.catalog_topics import key_of, reported
 from broker.replicated.commands import encode_entry
 from dledger.catalog import NO_VERSION, Change, Outcome, Page, Row, Status
 from dledger.codes import RequestCode as Code
-from dledger.errors import DLedgerError
+from dledger.errors import DLedgerError, NotLeaderError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import topic_header
@@ -507,6 +507,21 @@ async def test_a_full_catalog_hides_no_subscription_and_is_not_flooded(tmp_path,
             assert "slow" in (await groups.leader(B))._services.other_holders.view.groups("t")
         await asyncio.sleep(reporter.FULL_S)
         assert reported(store.rows, "t")[A].groups == ["slow"]
+
+
+async def test_a_deposed_leader_reports_no_silent_member(tmp_path, monkeypatch):
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        await create(groups, B, "t")
+        await fill(groups, A, "t")
+        await asyncio.sleep(15)
+        services = (await groups.leader(A))._services
+        deposed = AsyncMock(side_effect=NotLeaderError(None, 1))
+        monkeypatch.setattr(services.other_holders.view, "store", deposed)
+        for _ in range(3):
+            with pytest.raises(NotLeaderError):
+                await services.other_holders.confirm(["t"])
+        assert services.context.tasks.health.failing() == {}
 
 
 async def test_a_member_does_not_copy_an_unreadable_row(tmp_path):
