@@ -72,6 +72,7 @@ class Operator:
         self._members = members
         self._celery = celery
         self._rebuilders: list[BrokerOperator] = []
+        self._retired: set[str] = set()
         self._paused: dict[str, bool] = {}  # whether each group may still be paused
         self.process = cluster.process("operator")
         self.admin = self._make_admin(AsyncAdmin)
@@ -99,9 +100,13 @@ class Operator:
             await self._repeat(lambda: teams.set_team(self.admin, self._scenario))
 
     async def finish(self) -> None:
-        """Add the replicas back that a replacement has left out."""
+        """Add the replicas back that a replacement has left out, and complete a `forget`."""
         for rebuilder in self._rebuilders:
             await rebuilder.finish()
+        # A cut link can deliver a stopped replica's registration after `forget`.
+        cut = {it.broker_name for it in self._scenario.steps if isinstance(it, steps.GroupOutage)}
+        for name in sorted(cut & self._retired):
+            await self._repeat(partial(self._forget, name))
 
     async def resume(self) -> None:
         """Resume the consumer groups that may be paused."""
@@ -430,6 +435,7 @@ class Operator:
             return
         await cluster.take_census()
         cluster.censuses[name].record_retirement()
+        self._retired.add(name)
         cluster.stop_broker_group(name)
         await self._repeat(partial(self._forget, name))
 

@@ -23,6 +23,8 @@ def seeks(journal: Journal) -> Iterator[str]:
             continue
         if _is_repeating(journal, seek, sent) or _is_in_rival_generation(journal, seek):
             continue
+        if _is_from_replaced_generation(journal, seek):
+            continue
         for copy in journal.originals(sent):
             is_stored = copy.removal is None or copy.removal.at_s > seek.at_s
             is_same = copy.seen_s <= seek.read_s + SEEN_WITHIN_S  # not stored again after a loss
@@ -37,10 +39,21 @@ def _is_in_rival_generation(journal: Journal, seek: Seek) -> bool:
     return is_unreplicated and any(each.id == seek.found for each in journal.exported)
 
 
+def _is_from_replaced_generation(journal: Journal, seek: Seek) -> bool:
+    """An offset that was read in an overruled generation leads to an earlier message."""
+    is_overruled = any(getattr(step, "is_overruled", False) for step in journal.scenario.steps)
+    is_from_switch = journal.find("force-switch", during=(seek.read_s, seek.read_s))
+    return is_overruled and bool(is_from_switch) and _has_found_earlier(journal, seek)
+
+
+def _has_found_earlier(journal: Journal, seek: Seek) -> bool:
+    found = (copy.position for copy in journal.copies[seek.found])
+    return any(it[:3] == seek.position[:3] and it < seek.position for it in found)
+
+
 def _is_repeating(journal: Journal, seek: Seek, sent: Sent) -> bool:
     """In a topic that dead-letters expired messages, a former offset leads to the group's own."""
     is_set = any(journal.values(sent.topic, "dead_letter_expired", seek.at_s, seek.at_s))
     if not is_set or not journal.find(*LOSING, during=(seek.read_s, seek.at_s)):
         return False
-    found = (copy.position for copy in journal.copies[seek.found])
-    return any(it[:3] == seek.position[:3] and it < seek.position for it in found)
+    return _has_found_earlier(journal, seek)

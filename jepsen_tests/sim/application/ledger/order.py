@@ -117,6 +117,8 @@ def _may_have_lost_end(journal: Journal, first: Delivery, at_s: float) -> bool:
     name, retry_max = first.group, journal.scenario.group(first.group).retry_max
     if (name, first.id) in journal.undone:
         return True
+    if first.begin_s < journal.lost_copies_s.get((first.position.topic, first.id), 0) <= at_s:
+        return True  # the message itself was lost
     count = sum(each.begin_s <= at_s for each in journal.deliveries[name, first.id])
     # The census cannot see the dead letters of a generation that it has already left.
     is_given_up = 0 <= retry_max < count and journal.find(*TRUNCATING, during=(at_s, at_s))

@@ -196,6 +196,8 @@ def _since(sent: Sent) -> tuple[float, float]:
 def _is_processed(journal: Journal, group: Group, sent: Sent) -> bool:
     if group.output and journal.copies_in(group.output, output_id(group, sent.id)):
         return True  # whatever the call of ack-and-send has returned
+    if (group.output, output_id(group, sent.id)) in journal.lost_copies_s:
+        return True  # the input stays acknowledged if only the output's broker group loses data
     return any(each.processed_s < math.inf for each in journal.deliveries[group.name, sent.id])
 
 
