@@ -35,6 +35,7 @@ from dledger.remoting.bodies.pop import BindingChange
 logger = logging.getLogger(__name__)
 
 _DECLARATION_S: Final = 1.0
+_REMOVAL_CHECKS_MAX = 10  # for each broker group
 _RulesByBroker = dict[str, list[BindingRule] | None]
 
 
@@ -200,11 +201,24 @@ class ExchangeBindings:
                         raise PartlyDoneError(unbound, {name: error}) from error
                     raise
             names = await self._broker_names(refresh=True)
-        for name in list(results)[:-1] if change.remove else ():
-            # A worker may have copied a rule back from a broker group that still had it.
+        if change.remove:
+            await self._remove_copies(change, list(results))
+        return None not in results.values()
+
+    async def _remove_copies(self, change: BindingChange, names: list[str]) -> None:
+        """Repeat a removal wherever a client has copied a rule from a broker group that had it.
+
+        Only the broker group of the latest removal cannot have got a copy.
+        """
+        unchecked = names[:-1]
+        for _ in range(_REMOVAL_CHECKS_MAX * len(names)):
+            if not unchecked:
+                return
+            name = unchecked.pop(0)
             if not set(change.remove).isdisjoint(await self._request(name, BindingChange()) or ()):
                 await self._request(name, change)
-        return None not in results.values()
+                unchecked = [each for each in names if each != name]
+        raise FlowControlError(f"{self._queue} keeps being bound to {self._topic}; try again")
 
     async def _restore(self, removed: Sequence[BindingRule], before: _RulesByBroker) -> list[str]:
         """Undo a removal that another broker group has refused, and route what it has skipped.
