@@ -458,6 +458,7 @@ class Journal:
 
     def _may_wait(self, group: str, sent: Sent, by_s: float) -> bool:
         deliveries = self.deliveries[group, sent.id]
+        by_s = min(by_s, self.now())  # a cancellation that has failed in part has no end
         ended = any(min(it.end_s, it.exit_s) <= by_s < it.processed_s for it in deliveries)
         return ended or bool(self.scenario.group(group).breaks or self.voided[group, sent.id])
 

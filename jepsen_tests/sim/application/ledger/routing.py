@@ -62,10 +62,9 @@ def queue_deletions(journal: Journal) -> Iterator[str]:
                 is_late
                 and task.end_s < deletion.begin_s
                 and not _is_lost(journal, deletion.begin_s)
-                # After a loss, a new binding begins at the last kept message.
                 and not any(
                     each.begin_s >= deletion.done_s
-                    and journal.find(*LOSING, during=(0.0, each.begin_s))
+                    and _may_be_backdated(journal, each, receipts[-1].at_s)
                     for each in _bindings(journal, task, queue)
                 )
             ):
