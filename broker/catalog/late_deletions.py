@@ -111,9 +111,8 @@ class LateDeletionHandlers(Service):
         if deletion.generation != self._peers.generation():
             return False
         if not group:
-            return (
-                config := store.topic(topic)
-            ) is not None and config.topic_id == deletion.topic_id
+            config = store.topic(topic)
+            return config is not None and config.topic_id == deletion.topic_id
         if topic:
             return topic_groups.HERE in topic_groups.sources_of(store.rows, topic, group)
         awaiting = topic_groups.topics_of(store.rows, group)

@@ -38,14 +38,12 @@ def read_all(rows: Rows) -> list[Missed]:
 
 def is_missed(rows: Rows, member: str, topic: str = "", group: str = "") -> bool:
     """Return whether a member has missed a deletion, or with both names a release."""
-    return (
-        rows.get(CATALOG, _key(Missed(member, Deletion(topic=topic, group=group), 0))) is not None
-    )
+    return rows.get(CATALOG, _key(member, topic, group)) is not None
 
 
 def put(rows: RowChanges, missed: Missed) -> bool:
     """Store a row in place of that of an earlier deletion. Return False if there is no room."""
-    key, count = _key(missed), len(rows.scan(CATALOG, _PREFIX, limit=COUNT_MAX))
+    key, count = _key_of(missed), len(rows.scan(CATALOG, _PREFIX, limit=COUNT_MAX))
     if has_room := count < COUNT_MAX or rows.get(CATALOG, key) is not None:
         rows.put(CATALOG, key, msgspec.msgpack.encode(missed))
     return has_room
@@ -53,11 +51,15 @@ def put(rows: RowChanges, missed: Missed) -> bool:
 
 def remove(rows: RowChanges, missed: Missed) -> bool:
     """Delete a row, unless a later deletion has replaced it. Return whether it was deleted."""
-    raw = rows.get(CATALOG, _key(missed))
+    raw = rows.get(CATALOG, _key_of(missed))
     if is_current := raw is not None and _decode(raw) == missed:
-        rows.delete(CATALOG, _key(missed))
+        rows.delete(CATALOG, _key_of(missed))
     return is_current
 
 
-def _key(missed: Missed) -> bytes:
-    return name_prefix(_PREFIX, f"{missed.member}/{missed.deletion.topic}/{missed.deletion.group}")
+def _key_of(missed: Missed) -> bytes:
+    return _key(missed.member, missed.deletion.topic, missed.deletion.group)
+
+
+def _key(member: str, topic: str, group: str) -> bytes:
+    return name_prefix(_PREFIX, f"{member}/{topic}/{group}")

@@ -456,6 +456,11 @@ class Journal:
             if each.key == sent.id or (not each.key and self._may_wait(group, sent, each.end_s))
         ]
 
+    def may_be_overruled(self, at_s: float) -> bool:
+        """Return whether a moment may belong to the generation of an overruled forced switch."""
+        is_overruled = any(getattr(step, "is_overruled", False) for step in self.scenario.steps)
+        return is_overruled and bool(self.find("force-switch", during=(at_s, at_s)))
+
     def _may_wait(self, group: str, sent: Sent, by_s: float) -> bool:
         deliveries = self.deliveries[group, sent.id]
         by_s = min(by_s, self.now())  # a cancellation that has failed in part has no end

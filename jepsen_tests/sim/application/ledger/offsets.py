@@ -23,8 +23,8 @@ def seeks(journal: Journal) -> Iterator[str]:
             continue
         if _is_repeating(journal, seek, sent) or _is_in_rival_generation(journal, seek):
             continue
-        if _is_from_replaced_generation(journal, seek):
-            continue
+        if journal.may_be_overruled(seek.read_s) and _has_found_earlier(journal, seek):
+            continue  # an offset of a replaced generation leads to an earlier message
         for copy in journal.originals(sent):
             is_stored = copy.removal is None or copy.removal.at_s > seek.at_s
             is_same = copy.seen_s <= seek.read_s + SEEN_WITHIN_S  # not stored again after a loss
@@ -37,13 +37,6 @@ def _is_in_rival_generation(journal: Journal, seek: Seek) -> bool:
     switches = journal.find("force-switch", during=(seek.at_s, seek.at_s))
     is_unreplicated = any(each.begin_s <= seek.read_s for each in switches)
     return is_unreplicated and any(each.id == seek.found for each in journal.exported)
-
-
-def _is_from_replaced_generation(journal: Journal, seek: Seek) -> bool:
-    """An offset that was read in an overruled generation leads to an earlier message."""
-    is_overruled = any(getattr(step, "is_overruled", False) for step in journal.scenario.steps)
-    is_from_switch = journal.find("force-switch", during=(seek.read_s, seek.read_s))
-    return is_overruled and bool(is_from_switch) and _has_found_earlier(journal, seek)
 
 
 def _has_found_earlier(journal: Journal, seek: Seek) -> bool:

@@ -84,7 +84,7 @@ def delivery_order(journal: Journal) -> Iterator[str]:
         deliveries.sort(key=lambda each: (each.position, each.begin_s))
         firsts = [next(same) for _, same in itertools.groupby(deliveries, lambda d: d.position)]
         for earlier, later in itertools.combinations(firsts, 2):
-            if _is_in_overruled_generation(journal, later):
+            if journal.may_be_overruled(later.begin_s):
                 continue  # its positions are those of another log
             if not _may_be_finished(journal, earlier, later.begin_s):
                 yield (
@@ -92,12 +92,6 @@ def delivery_order(journal: Journal) -> Iterator[str]:
                     f"finished {earlier.id}, which came at {earlier.begin_s:.2f} s"
                 )
                 break
-
-
-def _is_in_overruled_generation(journal: Journal, delivery: Delivery) -> bool:
-    is_overruled = any(getattr(step, "is_overruled", False) for step in journal.scenario.steps)
-    during = delivery.begin_s, delivery.begin_s
-    return is_overruled and bool(journal.find("force-switch", during=during))
 
 
 def _may_be_finished(journal: Journal, first: Delivery, at_s: float) -> bool:
