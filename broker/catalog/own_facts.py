@@ -28,6 +28,7 @@ from dledger.codes import RETRY_PREFIX
 from dledger.topic_facts import Facts, Settings
 
 _PAGE_ROWS: Final = 256
+_LEADERS_MAX: Final = 32
 _UNCHECKED_MAX: Final = 200_000
 
 
@@ -37,6 +38,7 @@ class OwnFacts(Service):
     Attributes:
         observers: Each is called with the topics whose facts may have changed, here or in the copy.
         in_flight: The topics of a report whose outcome the copy may not show yet.
+        leaders_ms: When the latest leaders in this log began to serve, ending with this one.
     """
 
     def __init__(self, context: BrokerContext, peers: Peers) -> None:
@@ -48,6 +50,7 @@ class OwnFacts(Service):
         self._scanning = asyncio.Lock()
         self._intents: dict[str, Counter[str]] = {}
         self._leader_ms, self._first_position = 0, (0, 0)  # when this leader began to serve
+        self.leaders_ms: tuple[int, ...] = (0,)
         self._has_lost_entries = False
 
     def is_shared(self, topic: str) -> bool:
@@ -91,7 +94,9 @@ class OwnFacts(Service):
         return found
 
     def _is_from_lost_entries(self, known: Facts) -> bool:
-        """Return whether another leader has stated facts at a position of this leader's term."""
+        """Return whether facts are from a leader, or a part of its term, that the log lacks."""
+        if known.leader_ms > self.leaders_ms[0] and known.leader_ms not in self.leaders_ms:
+            return True
         return known.position >= self._first_position and known.leader_ms != self._leader_ms
 
     def _joined_ms(self) -> int:
@@ -178,6 +183,8 @@ class OwnFacts(Service):
     def on_serving(self, term: int) -> None:
         """Compare all facts with the copy."""
         self._leader_ms, self._first_position = self._context.clock.wall_ms(), self.position()
+        former_ms = catalog_topics.read_trusted(self._context.store.rows).leaders_ms
+        self.leaders_ms = (*former_ms, self._leader_ms)[-_LEADERS_MAX:]
         self._has_lost_entries, self._unchecked = False, set()
         self.note([EVERY_TOPIC])
 

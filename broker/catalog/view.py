@@ -47,7 +47,6 @@ class TopicView(Service):
     Attributes:
         forgotten: The members that the nameservers state to be forgotten. Their facts are ignored.
         trusted: The members that this leader does not doubt.
-        former_began_ms: When the former leader began to serve, or 0 if it has not stored that.
     """
 
     def __init__(self, context: BrokerContext, peers: Peers, own: OwnFacts) -> None:
@@ -57,9 +56,13 @@ class TopicView(Service):
         self.forgotten: set[str] = set()
         self._stated: dict[str, dict[str, Facts]] = {}  # by member and topic
         self.trusted: set[str] = set()
-        self._began_ms = self.former_began_ms = 0
         self._led_term: tuple[int, int] | None = None  # the generation and term of the known leader
         self._ended_s: dict[tuple[int, int], float] = {}  # when recent terms lost their leader
+
+    @property
+    def former_began_ms(self) -> int:
+        """When the former leader began to serve, or 0 if none has stored that."""
+        return (0, *self._own.leaders_ms)[-2]
 
     def stating_members(self) -> set[str]:
         """Return the members that have unreported facts here."""
@@ -113,7 +116,7 @@ class TopicView(Service):
     async def store_trusted(self) -> None:
         """Pass the trust on to the next leader. Raises like `RaftNode.submit`."""
         store, term = self._context.store, (self._peers.generation(), self._context.raft.term)
-        trusted = table.Trusted(term, tuple(sorted(self.trusted)), self._began_ms)
+        trusted = table.Trusted(term, tuple(sorted(self.trusted)), self._own.leaders_ms)
         has_company = self.trusted or len(self._peers.members()) > 1
         if has_company and store.level >= LEVEL and trusted != table.read_trusted(store.rows):
             await self._peers.commit(StoreTrusted(trusted))
@@ -151,7 +154,6 @@ class TopicView(Service):
     def on_serving(self, term: int) -> None:
         """Load the stated facts, and the former leader's trust unless there was an outage."""
         stored = table.read_trusted(self._context.store.rows)
-        self._began_ms, self.former_began_ms = self._context.clock.wall_ms(), stored.began_ms
         self.trusted = set(stored.members if stored.term in self._just_ended() else ())
         self._stated, self.forgotten = table.read_stated(self._context.store.rows), set()
 

@@ -33,11 +33,14 @@ decode_facts = Decoder(Facts).decode
 
 
 class Trusted(NamedTuple):
-    """The members that a leader has not doubted, its generation and term, and their start."""
+    """The members that a leader has not doubted, its generation and term.
+
+    `leaders_ms` has the times at which the latest leaders began to serve, ending with this one.
+    """
 
     term: tuple[int, int] = (0, 0)
     members: tuple[str, ...] = ()
-    began_ms: int = 0
+    leaders_ms: tuple[int, ...] = ()
 
 
 def reported(rows: Rows, topic: str) -> dict[str, Facts]:

@@ -477,6 +477,30 @@ async def test_a_member_with_an_older_directory_releases_nothing(tmp_path, older
             await groups.stop(older)
 
 
+async def test_an_older_directory_releases_nothing_after_another_election(tmp_path):
+    data, copy = tmp_path / f"{B}-0", tmp_path / "copy"
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        await fill(groups, A, "t")
+        await create(groups, B, "t")
+        await asyncio.sleep(15)
+        await groups.stop(B)
+        shutil.copytree(data, copy)
+        await groups.start(B)
+        await commit(groups, B, "t", "slow")
+        await asyncio.sleep(15)
+        await groups.stop(A, B)
+        shutil.rmtree(data)
+        copy.rename(data)
+        await groups.start(B)
+        for _ in range(50):
+            await ask(groups, B, lambda it: it.send("t", b"y", queue_id=0))
+        await restart(groups, B)
+        await groups.start(A)
+        await asyncio.sleep(60)
+        assert not await may_delete(groups, A, "t")
+
+
 async def test_what_a_silent_member_has_is_adopted_when_it_returns(tmp_path):
     async with broker_groups(tmp_path, A, B, C) as groups:
         await groups.owner()
