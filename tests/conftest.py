@@ -61,6 +61,14 @@ def no_celery_clients_left():
         ].CLUSTER_CLIENTS.close()  # includes clients that wait for results
 
 
+@pytest.fixture(autouse=True, scope="module")
+def no_django_settings_left():
+    """Fail a module that configures Django, which changes how later tests' handlers run."""
+    yield
+    if conf := sys.modules.get("django.conf"):
+        assert not conf.settings.configured, "configure Django in a subprocess"
+
+
 def pytest_addoption(parser):
     parser.addoption("--seed", type=int, default=0, help="seed of the tests on virtual time")
     parser.addoption(
