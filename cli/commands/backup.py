@@ -83,7 +83,8 @@ def backup(
 
     The backup contains everything acknowledged before it began: messages, topics, offsets, delayed
     messages, transactions and users. The next backup to the same FOLDER copies only new and changed
-    files. Run it on a machine that has a replica of each broker group.
+    files. Run it on a machine that has a replica of each broker group, whose volume may be mounted
+    read-only. Only you can read the backup's files.
 
     If a broker group has permanently lost more than half of its replicas, --survivor copies all
     data of one remaining replica, from which you can restore a new broker group. The command
@@ -232,7 +233,7 @@ def restore(
 
     Run it for every replica of the new cluster before its first start, with the same FOLDER and
     --until. The new cluster may have different addresses. With --data it also sets up the directory
-    for `dledger up`.
+    for `dledger up`, with default settings and no authentication.
     """
     from broker.backup import selection
     from broker.backup.files import group_folders, moment_text

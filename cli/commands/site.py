@@ -211,7 +211,11 @@ def recover(
         ),
     ] = False,
     allow_unchecked: Annotated[
-        bool, typer.Option("--allow-unchecked", help="Send even if a replica does not respond.")
+        bool,
+        typer.Option(
+            "--allow-unchecked",
+            help="Send even if a replica does not respond. This can repeat an earlier recovery.",
+        ),
     ] = False,
     yes: ExplicitYesOption = False,
     nameserver: NameserverOption = None,
@@ -222,6 +226,9 @@ def recover(
     Run it once the old site has returned. Messages keep their ids, queues, due times and times to
     live. Retries and dead letters are only listed. It can be interrupted and repeated. Exit code 3:
     a send failed, or a replica did not respond.
+
+    Missing topics are created. Celery's events and control commands are not sent. To resolve a
+    recovered transaction, its producer needs Sub on the topic.
     """
     from cli.operations.site_recovery import Recovery
     from dledger.client.admin.client import AsyncAdmin

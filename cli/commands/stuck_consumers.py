@@ -33,7 +33,10 @@ Topic = Annotated[
 
 
 def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
-    """Explain why a consumer group is not progressing, for each queue with a backlog."""
+    """Explain why a consumer group is not progressing, for each queue with a backlog.
+
+    It also counts expired messages, since the last restart or change of leader.
+    """
 
     async def operation(admin: AsyncAdmin) -> GroupReport:
         found = await explain_group(admin, group)
