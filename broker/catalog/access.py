@@ -3,6 +3,13 @@
 A member with users, teams or topics *publishes* its rows once the catalog lists a second member.
 Another member *follows* them as soon as its own are equal, or at once if it has none of the three.
 Its state machine then keeps them equal. A member that does not follow changes only its own rows.
+
+A sole broker group thus never depends on the catalog, and a new one cannot replace the users with
+none. A member with another key for the secrets does not follow.
+
+All changes write and expect one row, so they are serial. Tools send a change to all members at
+once, so a request succeeds if the rows are already as requested. Otherwise it is refused if the
+caller's user has changed since it was authorized.
 """
 
 from __future__ import annotations

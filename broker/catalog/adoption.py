@@ -4,6 +4,9 @@ Tools and automatic creation bring a topic to a broker group without its attribu
 group may never have reached this one. So a topic adopts the attributes that keep more than their
 defaults, a kept topic waits for the consumer groups of all members, and an exchange gets their
 bindings. The view may be outdated, so the leader first asks the members.
+
+An adopted consumer group names its source, and ends when the source omits it. After a restore, a
+forced switch, a loss of data or `forget` of the source, it becomes this member's own.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Fetching of a greater copy of the catalog from another member."""
+"""Fetching of a greater copy of the catalog from another member.
+
+A delta is one log entry, which has no effect unless it follows the stored version. A member fetches
+a snapshot instead in a new epoch, if the delta is too large, or if it has missed a dropped
+tombstone.
+"""
 
 from __future__ import annotations
 

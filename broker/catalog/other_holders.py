@@ -1,6 +1,9 @@
 """The leader's background work on the other members' facts, and the topics that wait for them.
 
 An idle leader sends no request, unless a member has failed to respond.
+
+A kept topic loses nothing while a silent member has it or is doubted. A topic without the attribute
+loses nothing while a silent member is doubted.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """This member's facts about topics, and which of them the copy of the catalog lacks. Leader only.
 
 The facts are derived from the replicated state, so there is no record of what was reported.
+
+A member detects that it has lost log entries by a row from a leader that its log does not list. It
+misses the loss if its files were copied while it ran, and it has another election before any
+contact.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""The exchange of statuses with the other members. Each request and response carries one."""
+"""The exchange of statuses with the other members. Each request and response carries one.
+
+A higher promise is committed first, and ends the receiver's ownership or take-over. So do a fence,
+a retirement and a new generation: a restored owner never continues its epoch. A member without a
+catalog commits the first id that it hears. Members of different catalogs refuse each other.
+
+An owner whose data directories were all replaced by older copies begins a new epoch when it meets a
+greater copy. If it has written by then, the copies can differ unnoticed until the next take-over.
+"""
 
 from __future__ import annotations
 

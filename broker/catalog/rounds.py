@@ -2,6 +2,9 @@
 
 A leader runs a *round* before a decision that needs current facts, so it does not need the owner.
 Both sides of a request take the greater copy, and store what the other has not reported yet.
+
+A member of an older version or another catalog is asked with GET_METADATA, which lacks some
+subscriptions. The deletion of kept messages then pauses.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The leader's work on the catalog, and the interface for the rest of the broker."""
+"""The leader's work on the catalog, and the interface for the rest of the broker.
+
+An idle member keeps one fetch waiting at the owner. While the owner is silent, it also asks the
+nameservers and one other member in turn. The owner asks the members that have fallen silent, and so
+finds a skipped owner or another catalog. A new leader of the owner asks them before it writes.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,12 @@
 
 The member commits a new epoch, and only then lists the members and sends it to all of them. Of two
 members that do so at once, at least one reaches the other, and the lower epoch loses.
+
+The winner takes the greatest copy, and commits the epoch, its ownership and the member rows in one
+entry. All steps are in one term. `rules.successors` says who starts.
+
+Retired and forgotten members are skipped, as are those that an operator excludes. Changes that only
+they had are lost, and a skipped owner that still runs accepts changes until it hears of the epoch.
 """
 
 from __future__ import annotations

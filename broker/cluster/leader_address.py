@@ -9,6 +9,9 @@ reaches the new leader.
 The address must be able to move: between processes on one machine, or as a virtual IP between
 machines. If the leader cannot bind it, the leader registers without it and clients get the leader's
 own address.
+
+Two alternatives need no such address. A second name for each broker group would make tools count
+everything twice. Pulling from followers would pause a client for 30 s whenever its follower died.
 """
 
 from __future__ import annotations

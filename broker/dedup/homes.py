@@ -6,6 +6,10 @@ the home first, and then only these and the peers that are not covered (`id_cove
 
 A broker group that answers a lookup without the pointers that it would need, as for another view
 or on a full disk, first ends its cover of the sender. Every doubt thus costs requests, not ids.
+
+Pointers are ordinary rows of ids in a system topic, and are always synced. Homes do not use the
+catalog, so ids never wait for its owner. The marks of ack-and-send have no home, because an input
+is redelivered by its own broker group.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The search for deduplication ids in other broker groups. Serving leader only."""
+"""The search for deduplication ids in other broker groups. Serving leader only.
+
+The leader claims an id, and asks its home. Only after that response does it ask the broker groups
+in the earlier pointers, and those that either side does not cover. It then looks in its own table.
+"""
 
 from __future__ import annotations
 

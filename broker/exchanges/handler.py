@@ -2,6 +2,10 @@
 
 Soon after a forced switch or a restore, a new rule may replace a lost one. It therefore applies
 from the first message of the new generation.
+
+Clients change the rules in one broker group after the other. Each states an intent for the queue,
+runs a round (`broker.catalog.rounds`), commits the change and tells the others. It refuses a change
+if a silent broker group may lack it, but not a request that changes nothing, so that workers start.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ delivered messages their full lease and returns the others (`broker.replicated.p
 then the lease is at most `STOCK_LEASE_MS`, which the receipt handles state.
 
 A stock hides its messages, so it ends before any other kind of pop of the group is served.
+
+The lease is short because a new leader cannot know which messages were handed out. A full lease
+would delay them all, and none would let two workers run one job.
 """
 
 from __future__ import annotations

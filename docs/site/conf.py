@@ -35,7 +35,7 @@ NAVIGATION = {
         docs/glossary
     """,
     "Project": """
-        CHANGELOG CONTRIBUTING SECURITY docs/architecture docs/decisions docs/design/* docs/testing
+        CHANGELOG CONTRIBUTING SECURITY docs/architecture docs/decisions docs/testing
         jepsen_tests/sim/controls benchmarks/README benchmarks/peers/README
     """,
 }

@@ -6,6 +6,9 @@ reached the entry. At most one sync runs at a time. The next sync covers all wri
 `GroupCommit` decides which files to sync and in which order. A `SyncWorker` knows nothing about the
 log: it takes work from a `SyncSource`, runs it where blocking is allowed, and reports the result on
 the event loop.
+
+Syncing with Linux AIO instead of a thread would make single sends faster. But a killed process that
+uses AIO closes its sockets later, which would delay every failover.
 """
 
 from __future__ import annotations

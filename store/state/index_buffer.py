@@ -9,6 +9,8 @@ key's stem (see `keys`) selects a bucket. A bucket holds 8-byte slots in log ord
     +----------------------+-------------------------------+
 
 A match is only a candidate: the caller must check the message.
+
+Sorting a million keys would hold the GIL for longer than an election timeout.
 """
 
 from __future__ import annotations
