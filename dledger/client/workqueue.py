@@ -18,6 +18,7 @@ import msgspec
 
 from dledger.access.audit import Operation
 from dledger.client.admin.client import AsyncAdmin
+from dledger.client.admin.deletions import find_copies
 from dledger.client.admin.group_config import group_config
 from dledger.client.admin.jobs import change_jobs
 from dledger.client.admin.topology import delete_route
@@ -354,13 +355,19 @@ class WorkQueueClient:
         parts = {}
         with contextlib.suppress(TopicNotFoundError):
             parts = await self.admin.topic(queue)
-        for stage in filter(None, [sorted({*names} - bound), sorted(bound)]):
-            results = await self.session.change_groups(partial(self._delete_part, header), stage)
-            if not all(results.values()):
-                await self._restore_parts(queue, parts)
-                return False
-        await delete_route(self.session, queue)
-        return True
+
+        async def delete_in(stage: list[str]) -> bool:
+            delete = partial(self._delete_part, header)
+            return not stage or all((await self.session.change_groups(delete, stage)).values())
+
+        is_deleted = await delete_in(sorted({*names} - bound)) and await delete_in(sorted(bound))
+        if is_deleted and len(names) > 1:
+            is_deleted = await delete_in(await find_copies(self.admin.consumer_progress(queue)))
+        if is_deleted:
+            await delete_route(self.session, queue)
+        else:
+            await self._restore_parts(queue, parts)
+        return is_deleted
 
     async def _restore_parts(self, queue: str, parts: Mapping[str, TopicConfig]) -> None:
         topology = self.admin.topology()

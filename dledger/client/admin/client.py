@@ -23,7 +23,7 @@ from dledger.attributes import (
 from dledger.client.admin.backlogs import Parts, Waiting, query_leaders
 from dledger.client.admin.catalog import Catalog
 from dledger.client.admin.dead_letters import DeadLetters
-from dledger.client.admin.deletions import delete_everywhere
+from dledger.client.admin.deletions import delete_everywhere, find_copies
 from dledger.client.admin.duplicates import query_duplicates
 from dledger.client.admin.group_config import group_config
 from dledger.client.admin.group_filters import get_filters, set_filters
@@ -639,7 +639,9 @@ class AsyncAdmin(AsyncLifetime):
             return (await self._session.call_leader(group, code, {**header, **ext})).ext
 
         await self.retention().check_unprotected(RETRY_PREFIX + name, "delete")
-        await delete_everywhere(self._session, delete)
+        if len(await delete_everywhere(self._session, delete)) > 1:
+            copies = await find_copies(self.consumer_progress(name))
+            await fan_out(copies, lambda group: delete(group, {}))
 
     async def groups(self) -> list[GroupConfig]:
         """Return the settings of all consumer groups, sorted by name."""

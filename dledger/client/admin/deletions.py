@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
+from dledger.client.results import QueueProgress
 from dledger.codes import EXT_MISSED_BY
 from dledger.errors import RECORDED, DLedgerError, PartlyDoneError
 
@@ -25,6 +26,18 @@ async def delete_everywhere(session: ClientSession, delete: Delete) -> dict[str,
         raise PartlyDoneError(error.done, error.failures, recorded) from None
     await _record(session, delete, found, ())
     return found
+
+
+async def find_copies(progress: Awaitable[list[QueueProgress]]) -> list[str]:
+    """Return the broker groups that have a consumer group again, given its progress once deleted.
+
+    A topic that is created during the deletion inherits the consumer group from a broker group
+    that has yet to delete it. The topic would keep its messages for that consumer group.
+    """
+    try:
+        return sorted({each.queue.broker_name for each in await progress})
+    except DLedgerError:  # the deletion itself has succeeded
+        return []
 
 
 async def _record(

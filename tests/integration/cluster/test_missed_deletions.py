@@ -11,11 +11,13 @@ from broker.replicated import missed_deletions, topic_groups
 from broker.replicated.commands import encode_delete_topic
 from dledger import AsyncAdmin, AsyncSimpleConsumer
 from dledger.client.config import AdminConfig
+from dledger.client.workqueue import WorkQueueClient
 from dledger.codes import EXT_MISSED_BY
 from dledger.codes import RequestCode as Code
 from dledger.errors import PartlyDoneError
 from dledger.model import GroupConfig
 from tests.integration.cluster.test_catalog_topics import (
+    KEPT,
     A,
     B,
     C,
@@ -419,3 +421,34 @@ async def test_a_second_leader_since_the_deletion_declines_it(tmp_path):
         await restart(groups, B)
         await finish(groups)
         assert await has(groups, B, "group")
+
+
+@pytest.mark.parametrize("code", [Code.DELETE_SUBSCRIPTION_GROUP, Code.DELETE_QUEUE])
+async def test_a_topic_created_during_a_deletion_does_not_keep_the_group(tmp_path, code):
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        await fill(groups, A, "t")
+        await commit(groups, A, "t", "slow")
+        await asyncio.sleep(15)
+        client = WorkQueueClient({"nameserver": groups.addresses[0]}, "tasks")
+        session = client.session if code == Code.DELETE_QUEUE else client.admin._session
+        call_leader, deleted_in_b = session.call_leader, asyncio.Event()
+
+        async def slow_in_a(name, request, *arguments, **options):
+            if (name, request) == (A, code):
+                await deleted_in_b.wait()
+                await create(groups, B, "t", KEPT)
+                assert await has(groups, B, "release")
+            response = await call_leader(name, request, *arguments, **options)
+            if request == code:
+                deleted_in_b.set()
+            return response
+
+        session.call_leader = slow_in_a
+        await client.start()
+        try:
+            delete = client.delete if code == Code.DELETE_QUEUE else client.admin.delete_group
+            await delete("slow")
+        finally:
+            await client.close()
+        assert not await has(groups, B, "release")
