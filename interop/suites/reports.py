@@ -20,7 +20,12 @@ def of_maven(folder: Path) -> dict[str, str]:
     """
     outcomes: dict[str, str] = {}
     for file in sorted(folder.glob("TEST-*.xml")):
-        for case in ElementTree.parse(file).getroot().iter("testcase"):  # noqa: S314 Maven's own
+        try:
+            report = ElementTree.parse(file)  # noqa: S314 Maven's own
+        except ElementTree.ParseError as error:  # Maven was stopped while it wrote the report
+            outcomes[f"{file.stem.rpartition('.')[2]}."] = f"incomplete report: {error}"
+            continue
+        for case in report.iter("testcase"):
             if case.find("skipped") is not None:
                 continue
             of_class = case.get("classname", "").rpartition(".")[2]

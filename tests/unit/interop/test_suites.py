@@ -77,3 +77,10 @@ def test_a_retry_keeps_the_log_of_the_first_run(monkeypatch, tmp_path, name):
 def test_a_suite_passes_only_if_all_failures_are_expected(monkeypatch, outcomes, is_good):
     monkeypatch.setattr(expected, "EXPECTED", {"PopIT.a": Reason(Kind.SUITE, "why")})
     assert suites.judge(outcomes) is is_good
+
+
+def test_a_truncated_report_counts_as_a_failure(tmp_path):
+    (tmp_path / "TEST-org.apache.SendIT.xml").write_text("<testsuite><testcase name=")
+    [(name, outcome)] = reports.of_maven(tmp_path).items()
+    assert name == "SendIT."  # as a failed setup, which a retry replaces
+    assert outcome.startswith("incomplete report")
