@@ -30,6 +30,7 @@ from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailabl
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.catalog_topics import EVERY_TOPIC
 from broker.replicated.topic_groups import is_storable
+from broker.scheduling.keyed_locks import KeyedLocks
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.catalog import MemberState, Status
@@ -87,7 +88,7 @@ class Rounds(Service):
         self.own = own
         self.view = view
         self.latest = Round()
-        self._storing = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by member
+        self._storing = KeyedLocks[str]()  # by member
         self._positions: dict[str, tuple[int, int]] = {}  # of the stored message of each member
         self._binding_s: dict[str, float] = {}  # by exchange: when a change was last announced
         self._turn = asyncio.Lock()

@@ -15,7 +15,6 @@ is redelivered by its own broker group.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import blake2b
@@ -39,6 +38,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import PutIds, pointer_row
 from broker.replicated.feature_levels import Level
 from broker.replicated.id_covers import Covers, PeerClock, PutCovers, covers_of, slack_of
+from broker.scheduling.keyed_locks import KeyedLocks
 from broker.service import Service
 from broker.system_topics import POINTER_TOPIC
 from dledger.codes import RequestCode as Code
@@ -88,7 +88,7 @@ class Homes(Service):
         self._name = context.config.broker_name
         self.used: set[int] = set()
         self._review_ms: dict[int, int] = {}  # by topic ID: the earliest time of the next review
-        self._locks: dict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._locks = KeyedLocks[int]()  # by topic ID
         self._writing: list[tuple[str, set[bytes]]] = []  # the pointers that are proposed
 
     def on_serving(self, term: int) -> None:

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Awaitable, Iterator, Sequence
 from typing import Final, cast
 
@@ -43,6 +43,7 @@ from broker.replicated.lite_commands import GroupProgress, SweepLite
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, LiteTable, TopicRow, parent_ids
 from broker.replicated.pop_table import queue_row
 from broker.replicated.topic_groups import has_group_table, waits_for
+from broker.scheduling.keyed_locks import KeyedLocks
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import awaited_groups
@@ -233,7 +234,7 @@ class LiteSweeper(Service):
         self._delivery = delivery
         self._sweeping = asyncio.Lock()
         # By topic ID. Two sweeps of one parent would both correct the lag.
-        self._parent_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._parent_locks = KeyedLocks[int]()
         # By topic ID of a kept parent: a `_coverage_basis`, and whether a pass found safe offsets.
         self._coverage: dict[int, tuple[object, bool]] = {}
         self._urgent: set[int] = set()  # the parents for whose sweep retention waits
@@ -350,7 +351,6 @@ class LiteSweeper(Service):
         store = self._context.store
         while store.topic_by_id(topic_id) is None and topic_id in parent_ids(store.rows):
             self._coverage.pop(topic_id, None)
-            self._parent_locks.pop(topic_id, None)
             self._forget(topic_id)
             await self._submit(SweepLite(topic_id))
 

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Set
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
-from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -33,6 +32,7 @@ from broker.reading.message_reader import MessageReader
 from broker.replicated.bindings import has_bindings, is_routed
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from broker.scheduling.bulk_changes import change_each
+from broker.scheduling.keyed_locks import KeyedLocks
 from broker.topics.attributes import (
     AttributeChange,
     authorize_deletion,
@@ -123,7 +123,7 @@ class TopicHandlers:
         self._context = context
         self._reader = reader
         self._changes = changes
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by topic
+        self._locks = KeyedLocks[str]()  # by topic
 
     @handles(Code.UPDATE_AND_CREATE_TOPIC, at=HandledBy.LEADER, requires=[on_topic(MAKE)])
     async def create(self, connection: Connection, command: Command) -> None:
@@ -321,7 +321,7 @@ class TopicHandlers:
             try:
                 async with asyncio.timeout(_TURN_WAIT_S):
                     for name in sorted(topics):
-                        await held.enter_async_context(self._locks.setdefault(name, asyncio.Lock()))
+                        await held.enter_async_context(self._locks[name])
             except TimeoutError:
                 raise TopicChangingError(f"topic {name} is being changed; try again") from None
             yield
