@@ -37,6 +37,13 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _Outgoing = tuple[dict[str, Any], Destination]
+# RabbitMQ's queue arguments that have no effect here, and what to do instead.
+_ALTERNATIVES: Final = {
+    "x-dead-letter-exchange": "read dead letters with `dledger dlq show`",
+    "x-max-length": "use `dledger topic update --backlog-messages`",
+    "x-max-length-bytes": "use `dledger topic update --backlog-bytes`",
+    "x-message-ttl": "give the tasks an `expires` time",
+}
 
 
 class PublishBatch:
@@ -269,6 +276,9 @@ class Channel(RoutingChannel):
             return
         name = self._names.queue(queue)
         arguments = kwargs.get("arguments") or {}
+        for argument in _ALTERNATIVES:
+            if arguments.get(argument) is not None:
+                _warn_of_ignored_argument(argument, queue)
         limit = int(arguments.get("x-delivery-limit") or connection.options.delivery_limit or 0)
         with self.cluster_client.failing_fast(name):
             self.cluster_client.run(self._declare(name, priority_max_of(arguments), limit))
@@ -597,6 +607,12 @@ class Channel(RoutingChannel):
         for queue in queues:
             await queue.stop()
         await self._prefetch.close(CLOSE_S)
+
+
+@cache
+def _warn_of_ignored_argument(argument: str, queue: str) -> None:
+    text = "option has no effect: option=%s queue=%s reason=only RabbitMQ has it; %s"
+    logger.warning(text, argument, queue, _ALTERNATIVES[argument])
 
 
 @cache

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import json
 import os
+import re
 import time
 import uuid
 from contextlib import nullcontext
@@ -183,6 +184,23 @@ def test_a_durable_queue_with_the_name_of_a_reply_queue_is_reported(site, caplog
             connection, Queue(str(uuid.uuid4()), durable=is_durable, auto_delete=not is_durable)
         )
     assert ("is a reply queue" in caplog.text) == is_durable
+
+
+@pytest.mark.parametrize(
+    ("options", "ignored"),
+    [
+        ({"message_ttl": 5}, ["x-message-ttl"]),
+        ({"max_length": 0, "max_length_bytes": 9}, ["x-max-length", "x-max-length-bytes"]),
+        ({"queue_arguments": {"x-dead-letter-exchange": ""}}, ["x-dead-letter-exchange"]),
+        ({"max_priority": 3, "queue_arguments": {"x-delivery-limit": 5}}, []),
+        ({"message_ttl": 5, "exclusive": True}, []),  # as Celery's own control queues have
+    ],
+)
+def test_a_queue_argument_without_effect_is_reported_once(site, name, caplog, options, ignored):
+    for _ in range(2):
+        with site.connection() as connection:
+            declare(connection, Queue(name, **options))
+    assert re.findall(rf"no effect: option=(\S+) queue={name}", caplog.text) == ignored
 
 
 def test_messages_without_a_priority_have_the_lowest(replicated, name):
