@@ -80,6 +80,7 @@ class Inbox:
             message: The received message.
             scope: Each scope sees a message once. The default is the message's consumer group.
             key: Identifies the message within its topic, instead of its unique key and content.
+                The lite topics of a parent count as one topic.
 
         Raises:
             InvalidParameterError: An argument is invalid, or a rollback might not undo the record.

@@ -2,7 +2,8 @@
 
 A relay leaves out the global hooks that a row names. But a hook that it runs may be one of them
 under another name. So if both sides would rewrite a message, the relay starts again from the
-original message, with only its own hooks.
+original message, with only its own hooks. The row fails instead if it lacks the original: the
+insert had `hooks`, the original body was not bytes, or the two bodies exceeded 7 MiB.
 """
 
 from __future__ import annotations

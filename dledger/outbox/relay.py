@@ -101,7 +101,7 @@ class Relay(BlockingClient[_Parts]):
 
         Args:
             store: The outbox table.
-            count_max: The maximum number of rows in one round, at most 900.
+            count_max: The maximum number of rows in one round, and in flight per topic; up to 900.
             poll_s: The pause after a round that found no rows.
             hold_s: How long other relays leave the rows of a round alone, at most 600 s. The rows
                 of a relay that dies wait this long.

@@ -64,7 +64,9 @@ class DLedgerBroker(AsyncBroker):
 
     * `delay`: seconds until a worker receives the task, up to 45 days. Taskiq's
       `SmartRetryMiddleware` sets this label, so retries also wait in the broker. In the
-      declaration of a task that it retries, the label is only the pause between retries.
+      declaration of a task that it retries, the label is only the pause between retries,
+      provided that the sender's broker has the middleware and is not `async_shared_broker`.
+      `Context.requeue` and `SimpleRetryMiddleware` make a task wait for its `delay` again.
     * `priority`: from 0, the default, to `max_priority`. Higher priorities run first.
     * `queue_name`: the queue to send to instead of this broker's own.
     """
@@ -91,7 +93,8 @@ class DLedgerBroker(AsyncBroker):
                 worker whose event loop is blocked counts as dead only after about three minutes.
             prefetch: Number of tasks that a worker receives at once, 1 to 32. By default it
                 receives only as many as it has room for. With a fixed number above 1, a task may
-                wait behind a long task while other workers are idle.
+                wait behind a long task while other workers are idle. The default is 1 if the
+                group's `retry_max` is below 16, or with an `--ack-type` other than `when_saved`.
             max_priority: The highest priority, 1 to 255; higher labels count as this one. By
                 default a queue keeps its range, or gets 0 to 9 when a task first has a priority.
 
@@ -131,7 +134,10 @@ class DLedgerBroker(AsyncBroker):
         await super().startup()
 
     async def shutdown(self) -> None:
-        """Release unfinished tasks for redelivery, and disconnect the running event loop."""
+        """Release unfinished tasks for redelivery, and disconnect the running event loop.
+
+        The time to live of a released task no longer applies.
+        """
         try:
             await super().shutdown()
         finally:

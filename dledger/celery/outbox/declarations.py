@@ -2,7 +2,8 @@
 
 A relay only sends, so the application declares them, once per process. It can do without while the
 cluster is down: the relay's send creates a missing topic or waits for it, and workers declare their
-queues. Only a missing binding would lose the task.
+queues. Only a missing binding would lose the task. A queue that the relay creates has only the
+priorities 0 to 3 until a worker declares it.
 """
 
 from __future__ import annotations

@@ -60,7 +60,8 @@ class OutboxCelery(BaseOutboxCelery):
     ) -> Any:
         """Return `signature.apply_async(**options)`, in a transaction of the asyncio classes.
 
-        Queues are declared in a thread, because that waits for the cluster.
+        Queues are declared in a thread, because that waits for the cluster. Celery's calls to a
+        result backend still run on the event loop.
 
         Raises:
             InvalidParameterError: The signature belongs to another application, or `transaction`

@@ -138,6 +138,7 @@ def atomic(
         message: The received message.
         scope: Each scope sees a message once. The default is the message's consumer group.
         key: Identifies the message within its topic, instead of its unique key and content.
+            The lite topics of a parent count as one topic.
         using: The database that the handler changes. If it is omitted, it is "default", and the
             call raises if another database has a transaction or is chosen by a router.
 
