@@ -180,6 +180,12 @@ def test_every_row_of_the_reference_has_a_description(page: Path) -> None:
     assert re.findall(r"^.*\|  \|$", page.read_text(), re.MULTILINE) == []
 
 
+def test_the_reference_lists_each_metric_once() -> None:
+    names = re.findall(r"^\| `(\w+)`", (REFERENCE / "metrics.md").read_text(), re.MULTILINE)
+    assert names
+    assert sorted(names) == sorted(set(names))
+
+
 def test_no_page_restarts_only_the_running_servers() -> None:
     """A pattern matches stopped units only with `--all`."""
     for document in set(DOCUMENTS) - {ROOT / "CHANGELOG.md"}:

@@ -20,7 +20,7 @@ NOTES: Final = """## Notes
 
 * Counters start at zero when the process starts. The counters of a topic or consumer group also
   restart after a day without traffic.
-* The leader counts sends. Each replica counts the messages that it delivers.
+* The leader counts sends and attempts. Each replica counts the messages that it delivers.
 * The `dledger_consumer_…` metrics cover at most about 2,000 pairs of topic and consumer group.
 * `dledger_topics` includes internal topics.
 * `dledger_messages_returned_total` excludes RocketMQ's 5.x consumers."""
@@ -30,7 +30,7 @@ def pages() -> dict[str, str]:
     """Return the page of metrics."""
     rows = (
         (f"`{name}`" + (f"<br>{{{labels}}}" if labels else ""), kind, text)
-        for name, kind, labels, text in _metrics()
+        for name, kind, labels, text in dict.fromkeys(_metrics())  # large families come in parts
     )
     return {"metrics.md": join(INTRODUCTION, table(("Name", "Type", "Meaning"), rows), NOTES)}
 
