@@ -147,7 +147,8 @@ class ReplicaConfig:
         raft_address: Address for Raft traffic from the other replicas.
         site: Name of the replica's data centre or zone: see [sites](../operations/sites.md).
         standby: Whether the replica begins as a standby, which follows the log without a vote. It
-            needs a `site` whose replicas are all standbys. A switch overrides this setting.
+            needs a `site` whose replicas are all standbys. A switch overrides this setting. An
+            added or rebuilt replica takes the current role of its site.
     """
 
     id: str
@@ -450,7 +451,8 @@ class BrokerConfig:
             It is reloaded when it changes.
         balancers: Addresses and networks of load balancers. Client connections from them must
             begin with a PROXY header (version 1 or 2) that gives the client's address.
-        advertised_host: Host advertised to clients. Default: the host in `replicas`.
+        advertised_host: Host advertised to clients. Default: the host in `replicas`. Followers
+            still redirect clients to the leader's `address`.
         shared_address: *group*. Second address for RocketMQ's 4.x clients, on which the current
             leader listens. If the replicas are on different machines, it must be a virtual address.
         nameservers: Addresses of all nameservers. The replica registers with each.

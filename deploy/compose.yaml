@@ -13,6 +13,7 @@ x-server: &server
   pull_policy: never  # remove this for an image from a registry
   restart: unless-stopped
   stop_grace_period: 60s
+  # Servers use Docker's hard limit of open files. `ulimits` raises it, up to the daemon's own.
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]

@@ -46,7 +46,8 @@ def console(
         typer.Option(
             "--name",
             metavar="HOST",
-            help=("Additional host name that browsers use to reach the console. Repeatable."),
+            help="Host name that browsers use, besides localhost, the address of --listen and the "
+            "certificate's names without wildcards. Others are refused. Repeatable.",
         ),
     ] = None,
     prefix: Annotated[

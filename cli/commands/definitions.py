@@ -29,7 +29,11 @@ _LISTED_MAX: Final = 20
 
 
 def export(nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
-    """Print the topics, consumer groups, teams and users as TOML, without secrets."""
+    """Print the topics, consumer groups, teams and users as TOML, without secrets.
+
+    Offsets, filters, Celery's bindings, broker settings and unknown attributes are left out, as is
+    whatever your user may not see.
+    """
 
     async def operation(admin: PartialAdmin) -> Definitions:
         cluster, sections = ClusterDefinitions(admin), []
@@ -52,7 +56,9 @@ def export(nameserver: NameserverOption = None, json_output: JsonOption = False)
 def apply(
     file: Annotated[
         Path,
-        typer.Argument(metavar="FILE", parser=expand_path, help="Definitions as from `export`."),
+        typer.Argument(
+            metavar="FILE", parser=expand_path, help="Definitions as from `export`, up to 32 MiB."
+        ),
     ],
     check: Annotated[
         bool, typer.Option("--check", help="Change nothing. Exit with 6 if there is a difference.")
@@ -64,7 +70,8 @@ def apply(
     """Show how the cluster differs from a file of definitions, and change it to match.
 
     Nothing is deleted, and settings that the file omits stay. A change after which a topic keeps
-    less, such as a shorter retention, needs a confirmation.
+    less, such as a shorter retention, needs a confirmation. Rules replace only the user's rules on
+    the same resource.
     """
     if not (document := read_toml(file, _FILE_BYTES_MAX)):
         raise UsageError(f"{file} is empty, as after an export that failed")

@@ -47,7 +47,11 @@ def doctor(
 
     The most important finding comes first. Exit code 0: no problem was found; 4: a problem was
     found; 1: no nameserver responds, or your user may not inspect any replica and no finding
-    concerns it.
+    concerns it. Without Get on the cluster, you see only your topics and consumer groups.
+
+    With `--json`, `verdict` is `healthy`, `unknown` or `not healthy`. Each finding has a `kind`, a
+    `level` (`good`, `warning` or `problem`) and a `text`. It may have a `topic`, `group`, `team`,
+    `remedy`, `manual` page and `console` paths, and `unknown` if the check lacked data.
     """
     addresses = nameserver_list(nameserver, data)
     planned = local_replica_groups(nameserver, data)

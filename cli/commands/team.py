@@ -14,7 +14,7 @@ from cli.output import print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
 from dledger.attribute_types import Count, Size
 from dledger.errors import InvalidParameterError
-from dledger.teams import Quota, QuotaUsage, TeamChange
+from dledger.teams import DELIVERY_RATES, SEND_RATES, Quota, QuotaUsage, TeamChange
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -28,6 +28,16 @@ _COLUMNS: Final = {
     "groups": Quota.GROUPS,
 }
 
+_NOTES: Final = {
+    Quota.STORED_BYTES: " Consumed, delayed and uncommitted messages count. With less than 96 MiB "
+    "left, single sends of RocketMQ's clients are slower.",
+    Quota.DEDUP_IDS: " Ack-and-send adds one for each input, to the team of the input's topic.",
+    Quota.TOPICS: " Retry topics, dead-letter topics and Celery's exchanges count.",
+    Quota.GROUPS: " Celery's `%readers` and `%failures` groups count.",
+    **dict.fromkeys(SEND_RATES, " It makes single sends of RocketMQ's clients slower."),
+    **dict.fromkeys(DELIVERY_RATES, " Each replica counts separately."),
+}
+
 Name = Annotated[str, typer.Argument(metavar="TEAM")]
 
 app = typer.Typer(help="Manage teams and their quotas.", no_args_is_help=True)
@@ -39,7 +49,8 @@ def _flag(quota: Quota) -> str:
 
 def _option(quota: Quota) -> Any:
     metavar = "SIZE|off" if quota.is_size else "N|off"
-    return typer.Option(_flag(quota), metavar=metavar, help=f"Quota of {quota.label}.")
+    text = f"Quota of {quota.label}.{_NOTES.get(quota, '')}"
+    return typer.Option(_flag(quota), metavar=metavar, help=text)
 
 
 @app.command("set")

@@ -64,7 +64,8 @@ Groups = Annotated[
         "--broker-groups",
         "--groups",
         envvar="DLEDGER_UP_BROKER_GROUPS",
-        help=("Number of broker groups, each with its own leader. Default: 1."),
+        help="Number of broker groups, each with its own leader. Default: "
+        "$DLEDGER_UP_BROKER_GROUPS or 1.",
     ),
 ]
 Replicas = Annotated[
@@ -72,7 +73,7 @@ Replicas = Annotated[
     typer.Option(
         "--replicas",
         envvar="DLEDGER_UP_REPLICAS",
-        help=("Replicas per broker group: 1, 3 or 5. Default: 3."),
+        help=("Replicas per broker group: 1, 3 or 5. Default: $DLEDGER_UP_REPLICAS or 3."),
     ),
 ]
 Nameservers = Annotated[
@@ -83,7 +84,8 @@ PortBase = Annotated[
     typer.Option(
         "--port-base",
         envvar="DLEDGER_UP_PORT_BASE",
-        help=(f"First of the cluster's consecutive ports. Default: {DEFAULT_PORT_BASE}."),
+        help="First of the cluster's consecutive ports. Default: $DLEDGER_UP_PORT_BASE or "
+        f"{DEFAULT_PORT_BASE}.",
     ),
 ]
 Flush = Annotated[
@@ -104,7 +106,8 @@ Expose = Annotated[
         metavar="HOST",
         help=(
             "Listen on all interfaces, without authentication, and direct clients to HOST. auto: "
-            "the address of this machine's host name. Default: listen only on loopback."
+            "the address of this machine's host name. Default: $DLEDGER_UP_EXPOSE, else "
+            "listen only on loopback."
         ),
     ),
 ]

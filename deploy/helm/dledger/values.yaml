@@ -4,6 +4,7 @@
 image: ""
 imagePullSecrets: []
 
+# Clusters that share a Prometheus need different names. A rollout cannot change it.
 clusterName: DefaultCluster
 clusterDomain: cluster.local
 # A new pod has a new address, and counts as ready only after this time. It must exceed the DNS
@@ -27,7 +28,7 @@ serviceAccount:
   annotations: {}
 
 networkPolicy:
-  # Admit only the cluster's own pods to the Raft port.
+  # Admit only the cluster's own pods to the Raft port. Outgoing traffic stays open.
   enabled: false
   # Who may reach the client ports and the metrics port, as in a policy's `from`. Empty: anyone.
   clients: []
@@ -38,7 +39,10 @@ security:
   stage: enforcing
   # The Secret with the files of `dledger cluster secrets`.
   secret: dledger
-  # A Secret with tls.crt, tls.key and ca.crt, to use in place of that command's certificate.
+  # A Secret with tls.crt, tls.key and ca.crt, to use in place of that command's certificate, as
+  # from cert-manager. It needs the same names, and the usages `server auth` and `client auth`. Its
+  # CA must serve only this cluster, because its certificates admit their holders to the Raft port.
+  # To switch a running cluster, first trust both CAs: docs/security/tls.md#replace-the-ca.
   tlsSecret: ""
 
 # Each entry can override any key of `brokers`.
@@ -47,13 +51,17 @@ brokerGroups:
 
 brokers:
   replicas: 3
-  # Keys of broker.toml, such as `store: {retention_hours: 7d}`.
+  # Keys of broker.toml, such as `store: {retention_hours: 7d}`. Helm checks them as dledger
+  # would, except for IPv6 addresses.
   settings: {}
+  # To change the size, first delete the StatefulSet with --cascade=orphan. Change nothing else in
+  # that upgrade, because most checks need the StatefulSet.
   storage: {size: 100Gi, className: ""}
   resources:
     requests: {cpu: 500m, memory: 1Gi}
     limits: {memory: 4Gi}
-  # How to spread a broker group's replicas: required or preferred.
+  # How to spread a broker group's replicas: required or preferred. `zones: required` needs three
+  # zones, and a storage class with WaitForFirstConsumer.
   spread: {nodes: required, zones: preferred}
   nodeSelector: {}
   tolerations: []
@@ -78,7 +86,8 @@ nameservers:
   env: []
 
 monitoring:
-  # Create PodMonitors and a PrometheusRule. This needs the Prometheus Operator.
+  # Create PodMonitors and a PrometheusRule. This needs the Prometheus Operator. The alert for
+  # overdue backups also needs kube-state-metrics.
   enabled: false
   # The labels by which your Prometheus selects these objects.
   labels: {}
@@ -95,7 +104,8 @@ backup:
   image: restic/restic:0.18.1
   # Snapshots that are this much older than the newest are deleted.
   keepWithin: 7d
-  # The ordinal of the replica that is copied.
+  # The ordinal of the replica that is copied, which must be running. Choose another if it has moved
+  # to a node that cannot mount the backup's volume.
   replica: 0
   # The volume for a broker group's local copy. A restore takes one for each replica.
   storage: {size: 200Gi, className: ""}
@@ -108,7 +118,8 @@ backup:
 restore:
   # The id of a restic snapshot for each broker group. While this is set, no broker starts.
   snapshots: {}
-  # The time to restore, such as 2026-01-31T12:00:00Z. Required with several broker groups.
+  # The time to restore, such as 2026-01-31T12:00:00Z. Required with several broker groups, each of
+  # which needs a backup from before it. Topics and other changes of its last minute can be missing.
   until: ""
   # Restore to that time even if the backup shows that a clock was wrong around it.
   ignoreClockErrors: false
