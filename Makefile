@@ -60,6 +60,8 @@ help:
 	@echo "make bench-growth   how they change as the work grows, with pictures"
 	@echo "make bench-peers  the same loads against other replicated brokers; about an hour"
 	@echo "make wheel  build the wheel into dist/"
+	@echo "make check-release   build the wheel, check it, install it and run it; TAG=vX.Y.Z also checks a tag"
+	@echo "make audit  look for known vulnerabilities in the dependencies (needs pypi.org itself)"
 
 # A stamp makes the second time quick: it is rebuilt only when the dependencies change.
 $(STAMP): EXTRAS := [dev,docs]
@@ -117,7 +119,7 @@ test-realistic: $(STAMP)
 		tests/integration/celery/test_processes.py
 	$(BIN)/python $(PYTEST) -p tests.support.realistic_cluster --group-down tests/integration/client
 
-# In an isolated machine, whose parts are kept in DEPLOY_CACHE (build/deploy): docs/testing.md
+# In an isolated machine, whose parts are kept in DEPLOY_CACHE (build/deploy): CONTRIBUTING.md
 test-deploy: $(STAMP)
 	VENV=$(VENV) tests/deploy/machine/machine.sh run python -m pytest $(or $(TESTS),tests/deploy)
 
@@ -251,7 +253,38 @@ bench-peers: $(STAMP)
 wheel:
 	@test -x build/pip/bin/pip || $(PYTHON) -m venv build/pip
 	build/pip/bin/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
+	@rm -rf dledger_mq.egg-info
 	@ls dist/*.whl
+
+RELEASE_BIN := build/venv-release/bin
+$(RELEASE_BIN)/.installed: pyproject.toml
+	$(PYTHON) -m venv --clear build/venv-release
+	$(RELEASE_BIN)/pip install --quiet --disable-pip-version-check --group release
+	@touch $@
+
+# The hosted workflow runs this for each tag. It publishes nothing.
+.PHONY: check-release
+check-release: $(RELEASE_BIN)/.installed
+	rm -f dist/dledger_mq-*.whl
+	$(MAKE) wheel
+	$(RELEASE_BIN)/twine check --strict dist/dledger_mq-*.whl
+	$(RELEASE_BIN)/python tests/release.py dist/dledger_mq-*.whl --tag="$$TAG"
+	$(PYTHON) -m venv --clear build/venv-wheel
+	build/venv-wheel/bin/pip install --quiet --disable-pip-version-check dist/dledger_mq-*.whl
+	build/venv-wheel/bin/pip check
+	env -u PYTHONPATH build/venv-wheel/bin/dledger --version
+	env -u PYTHONPATH build/venv-wheel/bin/dledger demo --messages 2000
+
+# The versions that a user of every extra gets today. A package that cannot be looked up is an error,
+# so this fails behind a package cache that lacks PyPI's reports, and is not part of .ci/run.
+.PHONY: audit
+audit: $(RELEASE_BIN)/.installed
+	$(PYTHON) -m venv --clear build/venv-audit
+	build/venv-audit/bin/pip install --quiet --disable-pip-version-check --no-compile \
+		".[celery,console,django,django-tasks,opentelemetry,sqlalchemy,taskiq]"
+	@rm -rf dledger_mq.egg-info
+	build/venv-audit/bin/pip freeze --exclude dledger-mq >build/audited.txt
+	$(RELEASE_BIN)/pip-audit --strict --no-deps --disable-pip --requirement build/audited.txt
 
 clean:
 	rm -rf build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache

@@ -15,7 +15,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from markdown_it import MarkdownIt
 
+from tests import release
 from tests.support.ports import free_port_base
 
 pytestmark = pytest.mark.slow
@@ -61,12 +63,16 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return copy
 
 
-@pytest.fixture(scope="module")
-def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    out = tmp_path_factory.mktemp("wheel")
-    succeed([*PIP, "wheel", *OFFLINE[:3], "--wheel-dir", str(out), str(source)], out)
+def build_wheel(source: Path, out: Path, source_url: str = "") -> Path:
+    command = [*PIP, "wheel", *OFFLINE[:3], "--wheel-dir", str(out), str(source)]
+    succeed(command, out, DLEDGER_SOURCE_URL=source_url)
     [built] = out.glob("*.whl")
     return built
+
+
+@pytest.fixture(scope="module")
+def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_wheel(source, tmp_path_factory.mktemp("wheel"))
 
 
 @pytest.fixture(scope="module")
@@ -93,6 +99,65 @@ def test_wheel_has_every_module_and_the_type_markers(wheel_names: list[str]) -> 
         if path.suffix in (".py", ".html", ".css", ".js", ".svg")
     }
     assert expected | {f"{place}/py.typed" for place in places.values()} <= set(wheel_names)
+
+
+def render(markdown: str) -> str:
+    return MarkdownIt("commonmark").enable("table").render(markdown)
+
+
+def test_the_description_has_no_relative_links(wheel: Path) -> None:
+    metadata = release.read_metadata(wheel)
+    page = render(metadata["description"])
+    assert release.relative_links(page) == []
+    assert "Next, the tutorial builds" in page
+    assert metadata["description_content_type"] == "text/markdown"
+    assert "project_urls" not in metadata
+
+
+def test_the_description_links_to_the_source_if_its_address_is_known(
+    source: Path, tmp_path: Path
+) -> None:
+    base = "https://code.invalid/owner/repository/blob/abc"
+    more = "\n`a[0](b)` [web](https://web.invalid/) [`up`](#limits)\n\n```\nc[0](d)\n```\n"
+    readme = (ROOT / "README.md").read_text() + more
+    copy = shutil.copytree(source, tmp_path / "source")
+    (copy / "README.md").write_text(readme)
+    metadata = release.read_metadata(build_wheel(copy, tmp_path, f"{base}/"))
+    text = metadata["description"]
+    assert release.relative_links(render(text)) == []
+    assert f"]({base}/docs/diagrams/cluster.svg?raw=true)" in text
+    assert text.replace(f"{base}/", "").replace("?raw=true", "") == readme
+    assert text.endswith(more)
+    for address in metadata["project_urls"].values():
+        assert (ROOT / address.removeprefix(f"{base}/")).is_file()
+
+
+def test_a_source_address_without_a_host_is_refused(source: Path, tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match="DLEDGER_SOURCE_URL '//blob' is invalid"):
+        build_wheel(source, tmp_path, "//blob/")
+
+
+def test_relative_links_and_images_are_found() -> None:
+    page = render("[a](docs/a.md) ![b](b.svg) [c](https://web.invalid/) [d](#d)")
+    assert release.relative_links(page) == ["docs/a.md", "b.svg"]
+
+
+@pytest.mark.parametrize(
+    ("tag", "heading", "readme", "problem"),
+    [
+        ("v1.2.3", "1.2.3 (2030-01-31)", "", None),
+        ("v1.2.4", "1.2.3 (2030-01-31)", "", "tag it as v1.2.3"),
+        ("1.2.3", "1.2.3 (2030-01-31)", "", "tag it as v1.2.3"),
+        ("v1.2.3", "1.2.3 (not yet released)", "", "CHANGELOG.md"),
+        ("v1.2.3", "1.2.2 (2030-01-31)", "", "CHANGELOG.md"),
+        ("v1.2.3", "1.2.3 (2030-01-31)", "Version 1.2 is not released yet", "README.md"),
+    ],
+)
+def test_a_tag_needs_its_version_and_released_pages(
+    tag: str, heading: str, readme: str, problem: str | None
+) -> None:
+    found = list(release.tag_problems(tag, "1.2.3", f"# Changelog\n\n## {heading}\n", readme))
+    assert [problem in each for each in found] == ([True] if problem else [])
 
 
 def make_environment(home: Path, *packages: str) -> Path:
