@@ -66,7 +66,7 @@ class SessionConfig:
         probe_timeout_s: Timeout of one leader probe, so that a frozen replica cannot delay the
             search.
         client_id: The client's identity on brokers. If empty, it is generated from the host, the
-            process id and a random part.
+            process id and a random part. It must differ between processes.
     """
 
     connect_timeout_s: float = 3.0
@@ -222,11 +222,14 @@ class SimpleConsumerConfig:
             return up to 256 at a time, Apache's up to 32.
         lease_s: The lease of a message from `run` or an iterator, from 1 s to 3 days. It is renewed
             while the message is processed, so it only bounds the redelivery delay after a crash.
+            If the process is blocked, the current leader extends it for up to three minutes.
         redelivery_min_s, redelivery_max_s: Range of the delay before a failed message of `run` or
             an iterator is redelivered. It doubles with each failure, and is at most 3 days.
         handler_timeout_s: How long a handler may run before its message fails. An asyncio handler
-            is cancelled. A thread cannot be stopped, and runs on beside the retry.
+            is cancelled. A thread cannot be stopped, and runs on beside the retry and later
+            messages. `run` raises once more than 100 such threads are left.
         drain_timeout_s: How long `close` waits for running handlers. None waits until they finish.
+            An unfinished job runs again after `lease_s`, without using up a retry.
         unacknowledged_max: How many messages can await `ack` or the end of their `with` block after
             their loop or handler has moved on. The consumer leases no more until one has ended.
         session: Connection settings.
@@ -274,8 +277,10 @@ class PushConsumerConfig:
         commit_interval_s: Interval between offset commits.
         rebalance_interval_s: Interval between periodic rebalances.
         handler_timeout_s: How long a handler may run before its message fails. An asyncio handler
-            is cancelled. A thread cannot be stopped, and runs on beside the retry.
-        drain_timeout_s: How long `close` waits for running handlers.
+            is cancelled. A thread cannot be stopped, and runs on beside the retry and later
+            messages. `run` raises once more than 100 such threads are left.
+        drain_timeout_s: How long `close` waits for running handlers. An ordered consumer also waits
+            this long before it gives up a queue.
         failed_messages: With `broker`, a failed message is sent back to the broker, redelivered
             with increasing delays and finally dead-lettered. With `local`, the consumer redelivers
             the message itself, and the committed offset does not pass it until it succeeds.

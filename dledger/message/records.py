@@ -112,7 +112,7 @@ class Message(msgspec.Struct):
     """A message to send.
 
     Attributes:
-        topic: The topic to send to.
+        topic: The topic to send to: up to 127 ASCII letters, digits, `_`, `-`, `%` or `|`.
         body: The payload, at most 4 MiB: bytes, or a dataclass, `msgspec.Struct` or pydantic model,
             which is encoded as JSON after the send hooks have run.
         tags: One label by which consumers can filter. It must not contain `||`.

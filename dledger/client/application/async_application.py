@@ -164,6 +164,9 @@ class AsyncApplication(ApplicationBase, AsyncLifetime):
         A second Ctrl-C ends the wait for handlers. Signal handlers that were installed before are
         called after the shutdown. A consumer's failure shuts the application down. The errors are
         those of `start` and `close`.
+
+        A process that a handler forks ends on SIGTERM, so signal only the main process, as
+        systemd's `KillMode=mixed` does.
         """
         loop, me = asyncio.get_running_loop(), asyncio.current_task()
         is_interrupted = False

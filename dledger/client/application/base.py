@@ -202,7 +202,8 @@ class ApplicationBase:
             name: Identifies the schedule, and must be the same in all processes.
             message: The message to send.
             cron: A cron expression with five fields, or six with the seconds first.
-            timezone: The time zone of `cron`, by default UTC.
+            timezone: The time zone of `cron`, by default UTC. A time that summer time skips is due
+                after the change. A repeated one is due once, unless `cron` matches every hour.
             every: A period instead of `cron`. It counts from the epoch, so 3600 means on the hour.
             catch_up_s: At the start, send the latest run if it was due within this time, at most
                 12 hours. A new schedule does so too.

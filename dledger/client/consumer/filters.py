@@ -30,10 +30,11 @@ class Sql:
 
     The broker evaluates the filter and delivers a message only if the result is true. A comparison
     with a missing property is unknown, as is a numeric comparison with a property that is not a
-    number. The tag is available as the property `TAGS`.
+    number. The tag is available as the property `TAGS`. Unlike in Apache RocketMQ, `NOT` has lower
+    precedence than comparisons.
 
     Attributes:
-        expression: The condition, at most 4,096 characters long.
+        expression: The condition, with at most 4,096 characters and 32 levels of nesting.
     """
 
     expression: str

@@ -183,7 +183,8 @@ class AsyncLiteConsumer(LeasingConsumer):
             lite_topic: One name or many. The broker accepts all of them or none.
             start: Move the whole group to `EARLIEST`, `LATEST`, the `queue_offset` of a message, or
                 a timezone-aware time.
-            last: Move the whole group to this many messages before the end.
+            last: Move the whole group to this many messages before the end. Dead letters that were
+                replayed to other groups do not count, within the call's newest 20,000 messages.
 
         Raises:
             InvalidParameterError: An argument is invalid. Nothing took effect.
@@ -218,8 +219,9 @@ class AsyncLiteConsumer(LeasingConsumer):
             max_messages, invisible_s, wait_s: As for `AsyncSimpleConsumer.receive`.
             per_topic: The most messages from one lite topic. With 1, the messages of a call can be
                 processed concurrently. More is faster for a busy lite topic, but the caller must
-                then process its messages in order, and stop at the first that fails. A consumer
-                with hooks always gets one.
+                then process its messages in order, and stop at the first that fails. Give the later
+                ones back too, or the lite topic waits for their leases. A consumer with hooks
+                always gets one.
 
         Returns:
             The messages; `lite_topic` names the origin of each. The list is empty on timeout, or if

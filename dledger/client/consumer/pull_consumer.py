@@ -325,7 +325,8 @@ class AsyncPullConsumer(AsyncLifetime):
             count_max: The maximum number of messages. Defaults to `config.pull_count_max`.
             timeout_s: How long to wait for a message; 0 does not wait. Defaults to
                 `config.pull_timeout_s`.
-            expression: The filter: `*`, tags joined by `||`, or an `Sql` object.
+            expression: The filter: `*`, tags joined by `||`, or an `Sql` object. The pull stops at
+                a message that only the group's filter accepts.
 
         Returns:
             The messages in queue order. The list is empty on timeout, or if the consumer is closed

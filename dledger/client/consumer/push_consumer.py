@@ -310,7 +310,7 @@ class AsyncPushConsumer(AsyncLifetime):
         A message is acknowledged when the same iterator is asked for the next one, or when its task
         calls `commit`. After `break` or `return`, it is also acknowledged when the task requests
         another message or leaves `async with` without an exception. If the loop has not read
-        it, it is released instead.
+        it, it is released instead. `break` and `return` are recognized only on CPython 3.15.
 
         In every other case the message is redelivered: first to this consumer after
         `redelivery_min_s`, then like a message whose handler failed. This includes the last message
