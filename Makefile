@@ -232,18 +232,18 @@ definitions:
 		dledger/grpc/definitions.proto dledger/grpc/health.proto dledger/grpc/reflection.proto
 
 # The table, the growth and the other brokers, one after the other on a machine that does nothing
-# else, into docs/performance.md, build/growth/ and benchmarks/peers/README.md; about an hour.
+# else, into docs/performance.md, build/growth/ and benchmarks/peers/README.md; about two hours.
 bench-all:
 	$(MAKE) bench bench-growth bench-peers WRITE=--write
 
 # On a machine that does nothing else; about a quarter of an hour.
 bench: $(STAMP)
-	$(BIN)/python benchmarks/table.py $(WRITE)
+	$(BIN)/python benchmarks/table.py
 
 # About 45 minutes, and 45 GB of disk meanwhile. The page and its pictures go to build/growth/.
 # ARGS="--retained 1,10,100" also measures 100 million retained messages.
 bench-growth: $(STAMP)
-	$(BIN)/python benchmarks/growth.py $(ARGS)
+	$(BIN)/python benchmarks/growth.py $(ARGS) $(WRITE)
 
 # The same loads against RabbitMQ, Kafka, NATS, Redis and Apache RocketMQ, as far as they can be had;
 # QUICK=1 only says which. About an hour; WRITE=--write puts the tables into the docs.
