@@ -6,7 +6,7 @@ detects any use of a real clock, random source or thread.
 
 The `broker` layer runs complete brokers (with LMDB, snapshots and retention), nameservers and
 clients. The `raft` layer runs only the replicated log, with a stub state machine and stub clients.
-The `application` layer combines features on one or two broker groups; see that package.
+The `application` layer combines features on one to five broker groups; see that package.
 No layer covers the kernel, uvloop, TLS or gRPC.
 
 The fault model:
