@@ -238,15 +238,20 @@ class GroupSpace:
     def bytes_to_delete(self) -> int:
         """Return the part of `bytes_short` for which messages may be deleted early.
 
-        That is what a majority of all voters lacks, or a leader without a successor. If writes
-        depend on fewer short followers, because a voter is away or was removed, sends are refused
-        instead. Each voter has a veto, because the setting is local and a short leader hands over.
+        That is what a majority of all voters lacks, or a leader without a successor. Writes may
+        depend on fewer short followers, because a voter is away or was removed. Messages go for
+        those only if their disks are smaller than the majority's by at most the wanted free space,
+        which covers every follower that kept up before. Otherwise sends are refused instead.
+
+        Each voter has a veto, because the setting is local and a short leader hands over.
         """
         if self.unreported or self.early_deletion_vetoes():
             return 0
         reports = {self.own_id: self.own, **self.peers}
         surpluses = sorted(self._surplus(name, report) for name, report in reports.items())
-        common = surpluses[self.majority - 1] if len(surpluses) >= self.majority else 0
+        common = surpluses[self.majority - 1] if len(surpluses) >= self.majority else UNLIMITED
+        if common + (short_bytes := self.bytes_short()) <= self.reserves.wanted:
+            return short_bytes
         own = 0 if self._may_leave() else self._surplus(self.own_id, self.own)
         return max(0, -common, -own)
 

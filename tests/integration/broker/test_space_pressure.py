@@ -282,6 +282,22 @@ async def test_a_short_follower_deletes_nothing_without_the_third_replica(runnin
         assert group.lost("history")[0] <= 30
 
 
+async def test_a_slightly_smaller_disk_stops_no_sends_without_the_third_replica(running):
+    store = {"retention_free_bytes": 2 * MIB}
+    async with running(3, store=store, timing={"retention_wait_s": 0.1}) as group:
+        await group.send("history", 200)
+        await group.run_retention(1)
+        smaller, away = group.followers()
+        await group.brokers.pop(away).crash()
+        await leave_free_and_report(group, group.reserves().wanted + SEGMENT)
+        await leave_free_and_report(group, group.reserves().for_new_data - SEGMENT, smaller)
+        await until(lambda: group.context.gate.is_disk_full or group.lost("history")[0])
+        await group.run_retention()
+        await report_space(group)
+        assert await is_stored(group, "clicks")
+        assert 0 < group.lost("history")[0] < 80
+
+
 @pytest.mark.parametrize("pressure", ["size limit", "disk"])
 @pytest.mark.parametrize("newer_before", [0, 60])
 async def test_a_little_pressure_deletes_a_few_of_the_oldest_messages(

@@ -151,11 +151,20 @@ def test_only_deliveries_may_use_the_snapshot_reserve_of_inline_timers():
 
 
 @given(free_space)
-def test_a_missing_voter_never_adds_to_what_is_deleted_for_followers(free):
+def test_a_missing_voter_adds_at_most_the_wanted_space_to_what_is_deleted(free):
     reports = [report(each) for each in (max(free), *free[1:])]
     whole, reduced = view(reports), view(reports[:-1])
     assert whole.bytes_to_delete() == whole.bytes_short()
-    assert reduced.bytes_to_delete() <= min(whole.bytes_to_delete(), reduced.bytes_short())
+    assert reduced.bytes_to_delete() <= reduced.bytes_short()
+    assert reduced.bytes_to_delete() <= whole.bytes_to_delete() + RESERVES.wanted
+
+
+def test_without_the_third_voter_messages_go_only_for_a_disk_of_nearly_the_same_size():
+    assert view([report(70), report(40)]).bytes_to_delete() == 24 * MIB
+    assert view([report(104), report(40)]).bytes_to_delete() == 24 * MIB
+    assert view([report(105), report(40)]).bytes_to_delete() == 0
+    assert view([report(70), report(0)]).bytes_to_delete() == 0
+    assert view([report(70), report(40), report(70)]).bytes_to_delete() == 0
 
 
 def test_a_replica_without_a_report_is_assumed_to_have_room():
