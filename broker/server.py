@@ -17,7 +17,7 @@ from broker.admin.retention_schedule import RetentionSchedule
 from broker.admin.settings import record_retention
 from broker.cluster.leader_address import SharedAddress
 from broker.cluster.leadership import prefer_leader, transfer_before_stop
-from broker.cluster.peer_status import PeerStatusClient
+from broker.cluster.peer_status import PeerStatusClient, is_disk_query
 from broker.cluster.raft_setup import (
     make_raft,
     make_repair_only_node,
@@ -186,6 +186,7 @@ class Broker:
             balancers=config.balancers,
         )
         self._server = RemotingServer(self, server_config, self.acceptor)
+        self._server.is_reserved = is_disk_query
 
     @property
     def port(self) -> int:

@@ -122,7 +122,7 @@ class NameserverServer:
         )
         limits = ServerConfig(connections_max=config.connections_max)
         self._server = RemotingServer(self.handlers, limits, acceptor)
-        self._server.reserved_codes = frozenset({RequestCode.REGISTER_BROKER})
+        self._server.is_reserved = lambda command: command.code == RequestCode.REGISTER_BROKER
         self._expiry: asyncio.Task[None] | None = None
 
     @property

@@ -12,8 +12,14 @@ from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError
 from dledger.remoting.bodies.lists import decode_kv_table
 from dledger.remoting.client import RemotingClient
+from dledger.remoting.commands import Command
 
 REQUEST_TIMEOUT_S = 0.5
+
+
+def is_disk_query(command: Command) -> bool:
+    """Return whether a request asks for a `DiskReport`, without which no leader frees space."""
+    return command.code == RequestCode.GET_BROKER_RUNTIME_INFO and EXT_DISK_ONLY in command.ext
 
 
 class PeerStatusClient:

@@ -166,7 +166,7 @@ class FirstFrame(asyncio.Protocol):
 # How long a refused connection stays open to receive error responses, and how many may.
 REFUSAL_LINGER_S = 2.0
 _REFUSED_MAX = 64
-RESERVED_CONNECTIONS = 256  # beyond `connections_max`; see `RemotingServer.reserved_codes`
+RESERVED_CONNECTIONS = 256  # beyond `connections_max`; see `RemotingServer.is_reserved`
 _HTTP2 = int.from_bytes(b"PRI ")  # start of the HTTP/2 preface, read as a frame length
 TLS_ONLY = "this server requires TLS: pass tls=True, or set DLEDGER_TLS=1"
 _IDLE_CHECKS = 3  # checks per idle timeout, so a connection closes at most a third late
@@ -349,7 +349,7 @@ class Connection(Link):
         size = len(command.body)
         self.add_inflight(1, size)
         server = self._server
-        if self._refusal_remark and server._admit_reserved(self, command.code):
+        if self._refusal_remark and server._admit_reserved(self, command):
             self._refusal_remark = ""
         if self._refusal_remark:
             refused = {EXT_OUTCOME: OUTCOME_REFUSED}
@@ -443,7 +443,7 @@ class RemotingServer:
         self._make: MakeProtocol | None = None  # protocol factory shared by all listeners
         self.fast_path: FastPath | None = None
         self.scheduler: Scheduler | None = None
-        self.reserved_codes: frozenset[int] = frozenset()  # requests that a full server admits
+        self.is_reserved: Callable[[Command], bool] = lambda _: False  # a full server admits it
         self.inflight = 0  # requests without a response, across all connections
         self.inflight_bytes = 0  # total size of their bodies
         self._connections: dict[int, Connection] = {}
@@ -603,10 +603,10 @@ class RemotingServer:
         else:
             self._connections[connection.id] = connection
 
-    def _admit_reserved(self, connection: Connection, code: int) -> bool:
+    def _admit_reserved(self, connection: Connection, command: Command) -> bool:
         """Admit a connection that only `connections_max` refuses, if its request has a reserve."""
         if (
-            code not in self.reserved_codes
+            not self.is_reserved(command)
             or connection not in self._refused
             or len(self._connections) >= self.config.connections_max + RESERVED_CONNECTIONS
             or self._stopping

@@ -10,6 +10,7 @@ import pytest
 
 from broker.append.kept_share import DELAYED, FAILED, KeptShare
 from broker.catalog.rounds import Round, Rounds
+from broker.cluster.peer_status import PeerStatusClient
 from broker.delays import upkeep
 from broker.disk.queue_positions import QueuePositions
 from broker.replicated.command_types import CommandType
@@ -34,6 +35,7 @@ from dledger.remoting.bodies.dedup import (
     OutputSet,
 )
 from dledger.remoting.bodies.migration import decode_body, encode_body
+from dledger.remoting.client import RemotingClient
 from dledger.resources import Resource
 from store.filesystem import OsFileSystem
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies
@@ -296,6 +298,25 @@ async def test_a_slightly_smaller_disk_stops_no_sends_without_the_third_replica(
         await report_space(group)
         assert await is_stored(group, "clicks")
         assert 0 < group.lost("history")[0] < 80
+
+
+async def test_a_follower_at_its_connection_limit_reports_its_disk(running):
+    async with (
+        running(3, limits={"connections_max": 8}) as group,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        name = group.followers()[0]
+
+        async def is_admitted():
+            client = TestClient(group.brokers[name].address)
+            stack.push_async_callback(client.close)
+            return (await client.call(RequestCode.GET_BROKER_RUNTIME_INFO, {})).code == 0
+
+        assert [await is_admitted() for _ in range(9)][-1] is False
+        new_leader = RemotingClient()
+        stack.push_async_callback(new_leader.close)
+        assert await PeerStatusClient(new_leader, group.context.address_of).disk_report(name)
+        assert not await is_admitted()
 
 
 @pytest.mark.parametrize("pressure", ["size limit", "disk"])
