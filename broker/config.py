@@ -201,7 +201,8 @@ class StoreSection:
             limit.
         retention_free_bytes: If a majority of the replicas, or a leader without a successor, has
             less free space, the oldest messages are deleted regardless of age; 0 on any voter:
-            never. At least four times `disk_free_min_bytes` is used.
+            never. At least four times `disk_free_min_bytes` is used. A follower's 0 counts only
+            while it is connected.
         snapshot_interval_s: Time between snapshots of the state; shorter if many entries are
             applied, longer if the broker is idle or the state is large. Snapshots are used after a
             machine crash and for replicas that are far behind.
