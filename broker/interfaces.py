@@ -146,6 +146,11 @@ class LogView(Protocol):
         ...
 
     @property
+    def is_over_quota(self) -> bool:
+        """Whether a disk quota refused the latest segment."""
+        ...
+
+    @property
     def index_rebuild_count(self) -> int:
         """How many missing or damaged index files of segments were rebuilt."""
         ...

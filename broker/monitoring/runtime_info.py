@@ -227,6 +227,7 @@ class InfoHandlers:
             "retainedOffset": store.retained_offset,
             "diskFull": context.gate.is_disk_full or raft.is_apply_blocked,
             "diskFreeInodes": _free_inodes(context),
+            "diskOverQuota": log.is_over_quota,
             "diskFullAt": ";".join(context.gate.full_replicas),
             "deletedEarlyLastHour": (
                 context.clock.monotonic() - context.counters.early_deletion_s < 3600

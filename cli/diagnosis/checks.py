@@ -432,6 +432,12 @@ def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
             text += f"the disk of {each.name} has {inodes} free inodes, and the log cannot "
             text += "grow without them; delete other programs' files"
             break
+    if names := " and ".join(
+        m.name for m in members if (m.table or {}).get("diskOverQuota") == "true"
+    ):
+        level = Level.PROBLEM
+        text = f"{text}; " if text else f"{group}: "
+        text += f"a disk quota keeps the log of {names} from growing; raise the quota"
     if any((each.table or {}).get("deletedEarlyLastHour") == "true" for each in members):
         level = Level.WARNING if level is Level.GOOD else level
         text = f"{text}; " if text else f"{group}: "

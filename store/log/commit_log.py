@@ -17,6 +17,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -78,7 +79,7 @@ class LogHealth:
     def __init__(self, directory: Path, group: GroupCommit) -> None:
         self._directory = directory
         self._group = group
-        self.is_closed = False
+        self.is_closed = self.is_over_quota = False
         self.index_rebuild_count = 0
 
     def count_index_rebuild(self) -> None:
@@ -244,9 +245,11 @@ class ActiveSegment:
             self._extend(active, capacity)
             return
         path = self._directory / segment_name(base)
+        self._health.is_over_quota = False
         try:
             file = self._fs.create(path, capacity)
         except OSError as error:
+            self._health.is_over_quota = error.errno == errno.EDQUOT
             raise self._health.space_error(error, capacity) from error
         # Syncing a file does not persist its directory entry. Without a directory sync, a power
         # loss could drop the new segment together with its confirmed records.
@@ -565,6 +568,11 @@ class CommitLog:
             DiskFailureError: The log has failed.
         """
         return self._active.is_nearly_full
+
+    @property
+    def is_over_quota(self) -> bool:
+        """Whether a disk quota, which the free space does not show, refused the latest segment."""
+        return self._health.is_over_quota
 
     @property
     def preallocated_bytes(self) -> int:

@@ -1,6 +1,7 @@
 """Brokers at their size limit or on small volumes: what they delete, refuse and still accept."""
 
 import contextlib
+import errno
 import itertools
 import json
 import os
@@ -318,6 +319,25 @@ async def test_a_follower_at_its_connection_limit_reports_its_disk(running):
         stack.push_async_callback(new_leader.close)
         assert await PeerStatusClient(new_leader, group.context.address_of).disk_report(name)
         assert not await is_admitted()
+
+
+async def test_a_disk_quota_shows_in_the_runtime_information_until_the_log_grows(
+    running, monkeypatch
+):
+    def refuse(*_):
+        raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    async def is_reported():
+        info = json.loads((await group.client.call(RequestCode.GET_BROKER_RUNTIME_INFO, {})).body)
+        return json.loads(info["table"]["diskOverQuota"])
+
+    async with running() as group:
+        with monkeypatch.context() as patches:
+            patches.setattr(OsFileSystem, "create", refuse)
+            assert (await group.client.send("clicks", bytes(SEGMENT))).code
+            assert await is_reported()
+        await group.send("clicks", 10)
+        assert not await is_reported()
 
 
 @pytest.mark.parametrize("pressure", ["size limit", "disk"])

@@ -246,6 +246,12 @@ def test_the_verdict_is_not_healthy_while_a_replica_could_not_be_checked(monkeyp
     assert capsys.readouterr().out.splitlines()[-1].startswith("unknown: ")
 
 
+def test_a_disk_quota_is_reported():
+    others = [replica(1, diskOverQuota="false"), replica(2)]
+    found = bad([replica(0, leader=True, diskOverQuota="true"), *others])
+    assert "a disk quota keeps the log of broker-a-0 from growing" in found["disk", Level.PROBLEM]
+
+
 def test_a_lack_of_inodes_is_reported():
     others = [replica(1, diskFreeInodes=""), replica(2, diskFreeInodes="100")]
     assert not bad([replica(0, leader=True), *others])
