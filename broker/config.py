@@ -186,7 +186,8 @@ class StoreSection:
 
     Attributes:
         segment_bytes: Largest size of a log segment. Segments are smaller while the log is small,
-            and on a small volume.
+            and on a small volume. The largest segment of any replica sets the reserve on all disks,
+            so keep this below a sixteenth of the smallest volume if the volumes differ.
         flush: `sync`: a send is acknowledged when a majority has synced it to disk. `async`: when a
             majority has it in its page cache, which is synced every 200 ms; refused with standbys.
         tail_cache_bytes: Size of the in-memory cache of the newest log entries.
@@ -198,11 +199,13 @@ class StoreSection:
         retention_hours: *group*. Messages older than this may be deleted, one segment at a time.
             If you remove a value above the default, the broker group keeps it.
         retention_bytes: *group*. If the log is larger, the oldest messages are deleted; 0: no
-            limit.
+            limit. Kept backlogs, delayed messages and ids do not count, but add a quarter of the
+            largest backlog for expired messages behind it. The log can also exceed the limit by the
+            size of the state, and by what open transactions or a lagging follower need.
         retention_free_bytes: If a majority of the replicas, or a leader without a successor, has
             less free space, the oldest messages are deleted regardless of age; 0 on any voter:
             never. At least four times `disk_free_min_bytes` is used. A follower's 0 counts only
-            while it is connected.
+            while it is connected. Raise it if a follower needs one snapshot after another.
         snapshot_interval_s: Time between snapshots of the state; shorter if many entries are
             applied, longer if the broker is idle or the state is large. Snapshots are used after a
             machine crash and for replicas that are far behind.
