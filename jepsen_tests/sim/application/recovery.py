@@ -73,7 +73,7 @@ class Recover:
         for each in sent:
             each.is_recovered, each.settled_s = True, self._journal.now()
         await tools.run_doctor(self._cluster)
-        await self._send_ids_again({each.id for each in sent})
+        await self._send_ids_again({each.id for each in sent if not each.is_delivered_copy})
 
     async def _discard(self) -> None:
         self._cluster.trace.fault("discard", f"{len(self._unsettled())} exported lines")

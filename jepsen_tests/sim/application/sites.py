@@ -134,8 +134,11 @@ class Sites:
         fields = json.loads(line)
         text = fields.get("body")
         body = text.encode() if text else base64.b64decode(fields["body_base64"])
-        is_replayed = Property.ONLY_FOR_GROUP in fields["properties"]
-        return Exported(id_of(body), fields["topic"], body, self.journal.now(), is_replayed)
+        properties = fields["properties"]
+        is_replayed = Property.ONLY_FOR_GROUP in properties
+        is_copy = Property.TIMER_OUT_MS in properties and Property.FORMER_ID not in properties
+        now_s = self.journal.now()
+        return Exported(id_of(body), fields["topic"], body, now_s, is_replayed, is_copy)
 
     def unsettled(self) -> list[Exported]:
         """Return the exported messages that are left for a recovery on the remaining replicas."""

@@ -289,6 +289,8 @@ class Exported:
     Attributes:
         at_s: When the switch had ended.
         is_replayed: Whether it is a dead letter that was replayed to one group of lite consumers.
+        is_delivered_copy: Whether it was read from a timer's delivery, because the original is
+            deleted or damaged. The log does not connect such a copy with its deduplication id.
         may_be_sent: Whether a recovery has begun that should send it.
         is_recovered: Whether such a recovery has succeeded.
         settled_s: When it was recovered or discarded.
@@ -299,6 +301,7 @@ class Exported:
     body: bytes
     at_s: float = 0.0
     is_replayed: bool = False
+    is_delivered_copy: bool = False
     may_be_sent: bool = False
     is_recovered: bool = False
     settled_s: float = math.inf
