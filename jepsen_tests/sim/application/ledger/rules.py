@@ -269,7 +269,11 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
         return ""
     if is_short:
         left_bytes = removal.log_bytes - removal.removed_bytes
-        if journal.scenario.has_full_disk or left_bytes >= _SHORT_LOG_SHARE * cluster.disk_bytes:
+        # At level 3, delayed messages are in the state, whose snapshot needs a reserve.
+        delayed = (it for it in journal.sent.values() if it.delay_s and it.begin_s < at_s)
+        bodies = (body for it in delayed for body in it.bodies[:1] if cluster.old_level == 3)
+        room_bytes = cluster.disk_bytes - sum(map(len, bodies))
+        if journal.scenario.has_full_disk or left_bytes >= _SHORT_LOG_SHARE * room_bytes:
             return ""
         if not cluster.retention_bytes:
             return f"the disk has room for more than the {left_bytes:,} bytes of log that are left"
