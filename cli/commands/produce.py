@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import time
 from contextlib import suppress
@@ -24,6 +25,7 @@ from dledger.codes import FRAME_BYTES_MAX, MESSAGE_BODY_BYTES_MAX
 from dledger.dedup import check_dedup_id
 from dledger.errors import DLedgerError, InvalidParameterError, MessageRejectedError
 from dledger.lite import check_lite_name
+from dledger.units import parse_quantity
 
 if TYPE_CHECKING:
     from dledger.client.producer.producer import AsyncProducer
@@ -90,8 +92,12 @@ ProduceProperty = Annotated[
     ),
 ]
 Delay = Annotated[
-    float | None,
-    typer.Option("--delay", min=0.0, help="Deliver the messages this many seconds later."),
+    str | None,
+    typer.Option(
+        "--delay",
+        metavar="DURATION",
+        help="Deliver the messages this much later: seconds, or a duration such as 10min.",
+    ),
 ]
 ProducePriority = Annotated[
     int | None,
@@ -189,7 +195,7 @@ def produce(
         keys=key or (),
         properties=dict(map(_property, property_ or ())),
         shard_key=shard_key,
-        delay=delay,
+        delay=None if delay is None else _delay_s(delay),
         lite_topic=lite_topic,
     )
     job = ProduceJob(
@@ -238,6 +244,15 @@ def _check_names(topic: str, lite_topic: str | None, dedup_id: str | None) -> No
             check_dedup_id(dedup_id)
     except (InvalidParameterError, MessageRejectedError) as error:
         raise UsageError(str(error)) from error
+
+
+def _delay_s(text: str) -> float:
+    seconds = parse_quantity("delay_s", text)
+    with suppress(ValueError):
+        seconds = float(text)
+    if seconds is None or not 0 <= seconds < math.inf:
+        raise UsageError(f"--delay must be seconds or a duration such as 10min, not {text!r}")
+    return seconds
 
 
 def _property(text: str) -> tuple[str, str]:

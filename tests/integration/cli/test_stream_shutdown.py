@@ -126,9 +126,17 @@ def test_produce_accepts_the_json_output_of_consume(cluster):
     assert found[0][1][2:] == ["T", ["k1", "k2"], "a=b"]
 
 
-def test_the_delay_option_delays_delivery(cluster):
-    cluster.create_topic("later", queue_count=1)
+@pytest.mark.parametrize("delay", ["2", "2000ms"])
+def test_the_delay_option_delays_delivery(cluster, delay):
+    topic = f"later-{delay}"
+    cluster.create_topic(topic, queue_count=1)
     began = time.time()
-    run(cluster, "produce", "later", "--delay", "2", data=b"x\n")
-    run(cluster, "consume", "later", "--group", "g", "--from", "earliest", "--count", "1")
+    run(cluster, "produce", topic, "--delay", delay, data=b"x\n")
+    run(cluster, "consume", topic, "--group", "g", "--from", "earliest", "--count", "1")
     assert time.time() - began >= 2
+
+
+@pytest.mark.parametrize("delay", ["soon", "-1", "nan", "1M"])
+def test_an_invalid_delay_is_refused_with_an_example(cluster, delay):
+    done = run_command("produce", "t", f"--delay={delay}", code=2, nameserver=cluster.nameserver)
+    assert b"a duration such as 10min" in done.stderr
