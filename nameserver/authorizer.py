@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
-from dledger.access.audit import Audit, shown_name
+from dledger.access.audit import Audit, refusal_text, shown_name
 from dledger.access.credentials import Credentials
 from dledger.access.policies import Action, Kind, RequiredPermission
 from dledger.access.signing import ACCESS_KEY, NONCE, SIGNATURE, is_signed, verify_login
@@ -352,9 +352,7 @@ class Authorizer:
         request_name = RequestCode(command.code).name
         self.audit.refused(name, connection.peer_host, request_name, why, passes=passes)
         if not passes:
-            raise PermissionDeniedError(
-                text or f"{request_name} is refused for user {shown_name(name)}: {why}"
-            )
+            raise PermissionDeniedError(text or refusal_text(request_name, name, why))
 
 
 def _name(connection: Connection, command: Command) -> str:

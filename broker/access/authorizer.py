@@ -31,7 +31,14 @@ from broker.access.permissions import (
 )
 from broker.access.users import User, read_rules, read_users
 from broker.config import AccessSection
-from dledger.access.audit import EXT_OPERATION, EXT_OPERATION_MESSAGE, Audit, Operation, shown_name
+from dledger.access.audit import (
+    EXT_OPERATION,
+    EXT_OPERATION_MESSAGE,
+    Audit,
+    Operation,
+    refusal_text,
+    shown_name,
+)
 from dledger.access.credentials import Credentials, read_credentials
 from dledger.access.policies import Kind, RequiredPermission, Rule, covers, decide
 from dledger.access.signing import (
@@ -559,7 +566,7 @@ class Authorizer:
                 "since it started: try again when the broker group has a leader"
             )
         kind = PermissionDeniedError if denied else UnknownUserError
-        raise kind(text or f"{what} is refused for user {shown_name(name)}: {why}")
+        raise kind(text or refusal_text(what, name, why))
 
 
 def _rare_field(command: Command, name: str) -> str | None:

@@ -184,6 +184,12 @@ class _PrivateFile(RotatingFileHandler):
         return open_private(Path(self.baseFilename), self.mode, encoding=self.encoding)
 
 
+def refusal_text(request: str, name: str, why: str) -> str:
+    """Return the error for a refused client. One that named no user is told how to name one."""
+    remedy = "" if name else ": set DLEDGER_CREDENTIALS, or pass an access key and a secret key"
+    return f"{request} is refused for user {shown_name(name)}: {why}{remedy}"
+
+
 def shown_name(name: str) -> str:
     """Return a client-supplied user name escaped for display, or a placeholder if it is empty."""
     return _word(name) or "(nobody)"

@@ -117,6 +117,7 @@ async def test_requests_need_a_known_user_with_permission(tmp_path, caplog):
         refused = await cluster.anonymous.send("orders", b"x")
         assert refused.code == ResponseCode.NO_PERMISSION
         assert "no user is named" in refused.remark
+        assert "DLEDGER_CREDENTIALS" in refused.remark
         await cluster.create_user()
         ann = cluster.signing("ann", SECRET)
         assert (await ann.send("orders", b"x")).code == ResponseCode.NO_PERMISSION

@@ -312,7 +312,9 @@ async def test_stored_keys_are_hidden_from_users_until_a_broker_registers(tmp_pa
         fields = {"namespace": namespace, "key": "k", "value": "v"}
         assert (await root.call(Code.PUT_KV_CONFIG, fields)).code == 0
         for code in (Code.GET_KV_CONFIG, Code.GET_KVLIST_BY_NAMESPACE):
-            assert (await anonymous.call(code, fields)).code == ResponseCode.NO_PERMISSION
+            refused = await anonymous.call(code, fields)
+            assert refused.code == ResponseCode.NO_PERMISSION
+            assert "DLEDGER_CREDENTIALS" in refused.remark
             assert (await ben.call(code, fields)).code == ResponseCode.SYSTEM_BUSY
             assert (await root.call(code, fields)).code == 0
     for client in (ben, anonymous):  # not denied: the topic may be registered shortly
