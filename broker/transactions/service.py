@@ -247,7 +247,7 @@ class TransactionService(Service):
             TransactionStateError: The transaction is unknown, belongs to another producer
                 group, or has ended with a different outcome.
             ImmunityOverError: The message's check immunity time has passed.
-            TopicNotFoundError: The topic was deleted. The transaction stays open.
+            TopicNotFoundError: The topic was deleted. The transaction stays open until `check_max`.
             LeadershipLostError, CommitTimeoutError: The outcome is unknown.
 
         Durability: the outcome, with the message if committed, is replicated and applied here on
@@ -295,6 +295,9 @@ class TransactionService(Service):
         except DiskFullError, FlowControlError:
             if end.is_commit:
                 self._refused.add(end.half_offset)
+            raise
+        except TopicNotFoundError:  # further checks cannot help, so they count
+            self.record_unknown(end.half_offset, half.group, is_pending=False)
             raise
         topic = message.properties.get(Property.REAL_TOPIC, "")
         gate.count_opened(topic, -COPY_AMPLIFICATION * half.size_bytes)

@@ -251,6 +251,26 @@ async def test_checks_that_wait_behind_others_do_not_count(tmp_path, answer):
         await listener.remoting.close()
 
 
+async def test_checks_count_if_the_answer_is_a_commit_to_a_deleted_topic(tmp_path):
+    def on_request(_connection, command):
+        if command.code == RequestCode.CHECK_TRANSACTION_STATE:
+            answers.append(asyncio.create_task(end(client, ext, 8, fromTransactionCheck=True)))
+
+    async with single_broker(tmp_path, transactions={**EAGER, "check_max": 3}) as (broker, client):
+        await client.create_topic("t", queues=2)
+        ext, answers = await half(client, b"x"), []
+        await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "t"})
+        listener = TestClient(client.address)
+        listener.remoting = type(listener.remoting)(on_request=on_request)
+        await listener.heartbeat("c", "g", {}, producers=["p"])
+        await until(lambda: not broker.store.rows.scan("transactions", b"h"), "it is abandoned")
+        codes = [answer.code for answer in await asyncio.gather(*answers)]
+        assert codes == [ResponseCode.TOPIC_NOT_EXIST] * 3
+        [abandoned] = messages(await client.pull(transaction_table.GIVEN_UP_TOPIC))
+        assert abandoned.body == b"x"
+        await listener.remoting.close()
+
+
 async def test_a_check_that_a_full_connection_drops_does_not_count(tmp_path, monkeypatch):
     async with single_broker(tmp_path, transactions={**EAGER, "check_max": 1}) as (_, client):
         await client.create_topic("t", queues=2)
