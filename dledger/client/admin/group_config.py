@@ -53,7 +53,9 @@ async def change_group(
     names = await session.require_broker_names()
     known = await fan_out(names, lambda broker_name: group_config(session, broker_name, name))
     if (model := next(filter(None, known.values()), None)) is None:
-        raise GroupNotFoundError(f"no broker has consumer group {name}")
+        raise GroupNotFoundError(
+            f"no broker has consumer group {name}: start a consumer, or use `dledger apply`"
+        )
 
     async def change(broker_name: str) -> None:
         config = known[broker_name] or model

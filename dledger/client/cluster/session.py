@@ -766,7 +766,7 @@ class ClientSession:
             self._missing_topics.add(topic)
             logger.warning(
                 "waiting for a topic that no running broker has; check its name with `dledger "
-                "topic list`: group=%s topic=%s",
+                "topic list`, and the brokers with `dledger doctor`: group=%s topic=%s",
                 *(group, topic),
             )
 
