@@ -39,8 +39,6 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
         overhang_bytes: The released part of its oldest other segment. 0 from a released version.
         segment_bytes: The size of its largest sealed segment. 0 from a released version.
         allows_early_deletion: Its `store.retention_free_bytes` is not 0.
-        is_crowded_out: Other files have taken so much of its log's space that deleting messages
-            would only feed them. See `DiskBudget._is_crowded_out`.
     """
 
     free_bytes: int
@@ -51,7 +49,6 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
     overhang_bytes: int = 0
     segment_bytes: int = 0
     allows_early_deletion: bool = True
-    is_crowded_out: bool = False
 
     @property
     def allocated_end(self) -> int:
@@ -231,13 +228,6 @@ class GroupSpace:
             name for name, each in reports.items() if each and not each.allows_early_deletion
         )
 
-    def crowded_out(self) -> list[str]:
-        """Return the voters whose disks other files fill, if writes depend on any of them."""
-        reports = {self.own_id: self.own, **self.peers}
-        names = sorted(name for name, each in reports.items() if each and each.is_crowded_out)
-        is_stuck = self.own.is_crowded_out and not self._may_leave()
-        return names if is_stuck or len(reports) - len(names) < self.majority else []
-
     def bytes_short(self) -> int:
         """Return the number of bytes to free on all replicas, so that the group can keep writing.
 
@@ -255,7 +245,7 @@ class GroupSpace:
 
         Each voter has a veto, because the setting is local and a short leader hands over.
         """
-        if self.unreported or self.early_deletion_vetoes() or self.crowded_out():
+        if self.unreported or self.early_deletion_vetoes():
             return 0
         reports = {self.own_id: self.own, **self.peers}
         surpluses = sorted(self._surplus(name, report) for name, report in reports.items())

@@ -44,8 +44,7 @@ class WriteGate:
         report: The latest measurement of this replica's disk.
         usable_bytes: The size to which the log can grow before the broker group is short of space.
         early_deletion_vetoes: The voters whose settings forbid deleting messages early.
-        crowded_out: The voters for whose disks nothing is deleted, because other files fill them.
-        measure: Updates the five attributes above.
+        measure: Updates the four attributes above.
         kept: How much of the disk the messages take that cannot be deleted early. Set by retention.
         uncounted_bytes: What does not count toward `store.retention_bytes`. Set by retention.
         copied_bytes: The size of the copies that were admitted since `kept` was measured.
@@ -80,7 +79,6 @@ class WriteGate:
         self.usable_bytes = UNLIMITED
         self.measure: Callable[[], None] = lambda: None
         self.early_deletion_vetoes: Sequence[str] = ()
-        self.crowded_out: Sequence[str] = ()
         self.kept = KeptShare()
         self.uncounted_bytes = self.copied_bytes = 0
         self._opened = Counter[str]()  # the space for the transactions that `kept` lacks, by topic

@@ -48,7 +48,6 @@ class DiskBudget:
         self._reports: dict[str, tuple[float, DiskReport]] = {}  # each with the time of its arrival
         self._absent_since: dict[str, float] = {}
         self._movable_bytes = 0  # an upper bound of the messages that may have to be moved
-        self._peak = 0, 0  # the largest size of the log, and the size of the state at that time
         self._was_full = False
         context.gate.measure = self._update_gate
 
@@ -135,7 +134,6 @@ class DiskBudget:
         gate.observe_disk(own.free_bytes)
         gate.report, gate.limits, gate.usable_bytes = own, space.limits(), space.usable_bytes()
         gate.early_deletion_vetoes = space.early_deletion_vetoes()
-        gate.crowded_out = space.crowded_out()
         self._stores.log.leave_free(space.reserves.snapshot_bytes)
         return space
 
@@ -242,9 +240,8 @@ class DiskBudget:
         log, retained = self._stores.log, self._stores.store.retained_offset
         ends = (segment.end for segment in log.segments() if segment.end <= retained)
         start = max(ends, default=log.offset_min)
-        free_bytes = self._free_bytes()
         return DiskReport(
-            free_bytes=free_bytes,
+            free_bytes=self._free_bytes(),
             offset_end=log.offset_end,
             retained_offset=max(retained, log.offset_min),
             preallocated_bytes=log.preallocated_bytes,
@@ -252,20 +249,7 @@ class DiskBudget:
             overhang_bytes=max(0, retained - start),
             segment_bytes=max((each.end - each.base for each in log.segments()), default=0),
             allows_early_deletion=self._context.config.store.retention_free_bytes > 0,
-            is_crowded_out=self._is_crowded_out(free_bytes),
         )
-
-    def _is_crowded_out(self, free_bytes: int) -> bool:
-        """Return whether sends would be refused even with half of the log at its largest.
-
-        Only other files can cause that: the growth of the state and its snapshot does not count,
-        and neither do the reserves that depend on the messages.
-        """
-        log, state_bytes = self._stores.log, self._stores.store.snapshot_bytes()
-        peak_bytes, state_then = self._peak = max(self._peak, (log.size_bytes, state_bytes))
-        room_bytes = free_bytes + log.preallocated_bytes + log.size_bytes
-        room_bytes += 2 * max(0, state_bytes - state_then)
-        return room_bytes < peak_bytes // 2 + 3 * self._context.config.store.disk_free_min_bytes
 
     def _free_bytes(self) -> int:
         """Return the free space. Unfinished snapshots and merges count: they use their reserves."""

@@ -118,11 +118,6 @@ class CapacityFindings:
             return None
         if vetoes:
             state += f", and early deletion of old messages is turned off on {', '.join(vetoes)}"
-        elif gate.crowded_out:
-            state += (
-                f", and other files have taken the log's space on {', '.join(gate.crowded_out)}, "
-                "so old messages are deleted early only for store.retention_bytes"
-            )
         return _Pressure(Kind.DISK, Resource.STORED_BYTES, state, "sends", lambda _: is_full)
 
     def _limit(self, kind: Kind, resource: Resource, sends: str) -> _Pressure | None:

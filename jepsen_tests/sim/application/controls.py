@@ -335,7 +335,6 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "full-disk",
         (GroupSpace, "bytes_short", _own_shortage),
         (GroupSpace, "successors", lambda _self: []),
-        (GroupSpace, "crowded_out", lambda _self: []),
     ),
     "size-limit-wipes-history": application_fault(
         "the size limit takes a message's position in the log for its age",

@@ -14,7 +14,6 @@ from broker.catalog.rounds import Round, Rounds
 from broker.cluster.peer_status import PeerStatusClient
 from broker.delays import upkeep
 from broker.disk.queue_positions import QueuePositions
-from broker.monitoring.capacity_findings import CapacityFindings
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import encode_put_topic, encode_raise_level
 from broker.replicated.feature_levels import NEWEST
@@ -890,25 +889,6 @@ async def test_a_disk_that_another_program_has_filled_takes_what_frees_space(run
         assert (await end(group.client, transaction, 12)).code == 0
         answer = await group.client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "jobs"})
         assert answer.code == 0, answer.remark
-
-
-@pytest.mark.parametrize("count", [1, 3])
-async def test_a_program_that_takes_all_freed_space_does_not_get_the_whole_log(running, count):
-    store = {"disk_free_min_bytes": 128 * KIB, "retention_free_bytes": 1}
-    async with running(count, store=store) as group:
-        await group.send("history", 400)
-        await group.run_retention(1)
-        for _ in range(8):
-            await leave_free_and_report(group, 2 * 128 * KIB)
-            await group.run_retention()
-        assert 0 < group.lost("history")[0] < 300
-        assert not await is_stored(group, "clicks")
-        found = CapacityFindings(group.context, None)._disk()
-        assert "other files have taken the log's space on broker-a-0" in found.state
-        group.limit_log(20 * BODY)
-        await group.run_retention()
-        await report_space(group)
-        assert await is_stored(group, "clicks")
 
 
 async def test_an_open_transaction_that_cannot_be_copied_keeps_its_segment(running, monkeypatch):

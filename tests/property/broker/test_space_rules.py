@@ -167,15 +167,6 @@ def test_without_the_third_voter_messages_go_only_for_a_disk_of_nearly_the_same_
     assert view([report(70), report(40), report(70)]).bytes_to_delete() == 0
 
 
-def test_only_crowded_disks_that_writes_depend_on_prevent_deletion():
-    crowded, short = report(10, is_crowded_out=True), report(50)
-    assert view([short, short, crowded]).bytes_to_delete() == 14 * MIB
-    assert view([crowded, short, short]).bytes_to_delete() == 14 * MIB
-    assert view([short, crowded, crowded]).bytes_to_delete() == 0
-    assert view([short, crowded]).bytes_to_delete() == 0
-    assert view([report(50, is_crowded_out=True), short, short]).bytes_to_delete() == 0
-
-
 def test_a_replica_without_a_report_is_assumed_to_have_room():
     assert view([report(50), None, None]).bytes_short() == 0
     assert view([report(500), report(50), None]).bytes_short() == 0

@@ -84,7 +84,7 @@ KEPT = {
     ),
     "disk/disk_budget.py:DiskBudget": (
         "measurements of disks, and a size that each retention pass sets",
-        "_absent_since _movable_bytes _peak _reports _was_full",
+        "_absent_since _movable_bytes _reports _was_full",
     ),
     "disk/id_indexer.py:IdIndexer": (
         "only schedules its work",
