@@ -355,19 +355,24 @@ class WorkQueueClient:
         parts = {}
         with contextlib.suppress(TopicNotFoundError):
             parts = await self.admin.topic(queue)
+        for stage in filter(None, [sorted({*names} - bound), sorted(bound)]):
+            results = await self.session.change_groups(partial(self._delete_part, header), stage)
+            if not all(results.values()):
+                await self._restore_parts(queue, parts)
+                return False
+        await delete_route(self.session, queue)
+        if len(names) > 1:
+            await self._delete_inherited_group(queue)
+        return True
 
-        async def delete_in(stage: list[str]) -> bool:
-            delete = partial(self._delete_part, header)
-            return not stage or all((await self.session.change_groups(delete, stage)).values())
-
-        is_deleted = await delete_in(sorted({*names} - bound)) and await delete_in(sorted(bound))
-        if is_deleted and len(names) > 1:
-            is_deleted = await delete_in(await find_copies(self.admin.consumer_progress(queue)))
-        if is_deleted:
-            await delete_route(self.session, queue)
-        else:
-            await self._restore_parts(queue, parts)
-        return is_deleted
+    async def _delete_inherited_group(self, queue: str) -> None:
+        """Delete the copies of a deleted queue's consumer group, unless the queue is back."""
+        header = DeleteGroupHeader(group=queue, clean_offset=True)
+        for name in await find_copies(self.admin.consumer_progress(queue)):
+            with contextlib.suppress(DLedgerError):  # `doctor` reports a topic that waits for it
+                if queue not in await self.admin.topology().topics(name):
+                    code = RequestCode.DELETE_SUBSCRIPTION_GROUP
+                    await self.session.call_leader(name, code, header)
 
     async def _restore_parts(self, queue: str, parts: Mapping[str, TopicConfig]) -> None:
         topology = self.admin.topology()

@@ -10,6 +10,7 @@ from broker.catalog.late_deletions import LateDeletionHandlers
 from broker.replicated import missed_deletions, topic_groups
 from broker.replicated.commands import encode_delete_topic
 from dledger import AsyncAdmin, AsyncSimpleConsumer
+from dledger.client.admin.deletions import find_copies
 from dledger.client.config import AdminConfig
 from dledger.client.workqueue import WorkQueueClient
 from dledger.codes import EXT_MISSED_BY
@@ -452,3 +453,28 @@ async def test_a_topic_created_during_a_deletion_does_not_keep_the_group(tmp_pat
         finally:
             await client.close()
         assert not await has(groups, B, "release")
+
+
+@pytest.mark.parametrize("if_empty", [False, True])
+async def test_a_queue_that_is_declared_during_its_deletion_keeps_its_task(
+    tmp_path, monkeypatch, if_empty
+):
+    async def after_a_declaration(progress):
+        await create(groups, A, "t", KEPT)
+        await commit(groups, A, "t", "t")
+        await send(groups, A)
+        return await find_copies(progress)
+
+    monkeypatch.setattr("dledger.client.workqueue.find_copies", after_a_declaration)
+    async with broker_groups(tmp_path, A, B) as groups:
+        await groups.owner()
+        await create(groups, A, "t", KEPT)
+        client = WorkQueueClient({"nameserver": groups.addresses[0]}, "tasks")
+        await client.start()
+        try:
+            assert await client.delete("t", if_empty=if_empty)
+        finally:
+            await client.close()
+        store = (await groups.leader(A)).store
+        assert store.queue_bounds(store.topic("t").topic_id, 0) == (0, 1)
+        assert store.consumer_offset("t", "t", 0) == 0
