@@ -120,12 +120,16 @@ def passages(history: Sequence[OffsetEvent], offset: int) -> list[OffsetEvent]:
     """
     found: list[OffsetEvent] = []
     period: OffsetEvent | None = None  # the open period, if it began at or before the message
+    is_discarded = False  # a later period passes the job, but does not deliver it
     for event in history:
-        if event.ends_period:
+        if event.kind == EventKind.RESET and event.end <= offset < event.start:
+            is_discarded = False
+        if event.ends_period and not is_discarded:
             if period is not None and offset < event.start:
                 found.append(period)
             period = event if event.is_period and event.start <= offset else None
         if not event.is_period and event.start <= offset < event.end:
             found.append(event)
             period = None
+            is_discarded |= event.kind == EventKind.DISCARDED
     return found if period is None else [*found, period]

@@ -303,3 +303,13 @@ def test_a_filtered_message_may_have_been_consumed_with_an_earlier_filter(stored
     reason = explain_passed(message, history, NOW)
     assert reason.cause is (Cause.UNKNOWN if is_qualified else Cause.FILTERED)
     assert ("earlier filter may have matched it" in reason.text) == is_qualified
+
+
+def test_a_cancelled_job_is_not_consumed_by_a_later_period_unless_a_reset_returns_to_it():
+    cancelled = OffsetEvent(EventKind.DISCARDED, 1, 3, 4, detail="cancelled")
+    history = [cancelled, OffsetEvent(EventKind.CONSUMED, 2, 0, detail="*")]
+    assert passages(history, 3) == [cancelled]
+    assert passages(history, 2) == history[1:]
+    again = OffsetEvent(EventKind.CONSUMED, 4, 0, detail="*")
+    assert passages([*history, OffsetEvent(EventKind.RESET, 3, 2, 0), again], 3) == [cancelled]
+    assert passages([*history, OffsetEvent(EventKind.RESET, 3, 9, 0), again], 3)[-1] == again
