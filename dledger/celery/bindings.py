@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -141,24 +141,27 @@ class ExchangeBindings:
     async def _is_routed_in(self, names: Sequence[str]) -> bool:
         return None not in [await self._request(name, BindingChange()) for name in names]
 
-    async def repair(self, rules: Sequence[BindingRule], *, was_routed: bool = False) -> None:
+    async def repair(
+        self, rules: Callable[[], Sequence[BindingRule]], *, was_routed: bool = False
+    ) -> None:
         """Bind the queue in broker groups that the topic has reached, or that were down.
 
+        `rules` returns the worker's rules, of which it may remove one while a step here waits.
         `was_routed` says that the worker relies on the brokers, and does not read the topic. Its
         rules are then declared again if the exchange is a new one. In the same exchange, a missing
         rule was removed on purpose, unless a forced switch has lost it. An exchange that stays
         missing is created again.
         """
-        if rules and self._topic.endswith(EXCHANGE_SUFFIX):
+        if rules() and self._topic.endswith(EXCHANGE_SUFFIX):
             await self._restore_exchange()
             if self._is_missing:
                 return
         names = await self._broker_names(refresh=True)
         changes = self._client.session.generation_changes
-        if rules and was_routed and changes != self._generation_changes:
-            await self.add(rules, is_complete=True)
+        if rules() and was_routed and changes != self._generation_changes:
+            await self.add(rules(), is_complete=True)
             self._generation_changes = changes
-        await self._spread(names, rules, was_routed=was_routed)
+        await self._spread(names, rules(), was_routed=was_routed)
         if was_routed:
             current = {(name, self._topic_ids[name]) for name in names}
             if self._declared.isdisjoint(current):
@@ -168,7 +171,7 @@ class ExchangeBindings:
                     self._queue,
                     self._topic,
                 )
-                await self._change(BindingChange(add=list(rules), takes_over=True))
+                await self._change(BindingChange(add=list(rules()), takes_over=True))
             self._declared |= current
 
     async def _restore_exchange(self) -> None:

@@ -253,7 +253,9 @@ class SharedQueue:
             await asyncio.gather(*(self._repair(topic, receiver) for topic in list(self._bindings)))
 
     async def _repair(self, topic: str, receiver: Receiver) -> None:
-        rules = _rules(self._bindings.get(topic, []))
+        def rules() -> list[BindingRule]:
+            return _rules(self._bindings.get(topic, []))
+
         try:
             await self._exchange(topic).repair(rules, was_routed=topic not in receiver.topics)
         except DLedgerError as error:

@@ -21,6 +21,7 @@ from dledger.client.producer.task_producer import TaskProducer
 from dledger.codes import TASK_PROPERTY
 from dledger.errors import DLedgerError
 from dledger.message import Message
+from dledger.message.binding_rules import BindingRule
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
 from jepsen_tests.sim.application.scenario import EXCHANGES
 from jepsen_tests.sim.regression_controls import patched
@@ -110,7 +111,7 @@ class CeleryProcess:
         unrouted = {
             topic: expression_of(bindings)
             for topic, bindings in self._declared.items()
-            if not await exchanges[topic].add([it.rule for it in bindings], is_complete=True)
+            if not await exchanges[topic].add(_rules(bindings), is_complete=True)
         }
 
         def arrived(found: list[Lease]) -> None:
@@ -129,13 +130,17 @@ class CeleryProcess:
                 await asyncio.sleep(_REPAIR_S)
                 for topic, bindings in list(self._declared.items()):
                     exchange = exchanges.setdefault(topic, ExchangeBindings(client, queue, topic))
-                    rules = [each.rule for each in bindings]
+                    rules = partial(_rules, bindings)
                     with contextlib.suppress(DLedgerError):
                         await exchange.repair(rules, was_routed=topic not in unrouted)
 
         Prefetcher(lambda: _PREFETCH_COUNT, leases).start(client.receiver(queue, unrouted), arrived)
         client.join(queue)
         self.process.spawn(repair())
+
+
+def _rules(bindings: list[Binding]) -> list[BindingRule]:
+    return [binding.rule for binding in bindings]
 
 
 def exchange_topic(exchange: str) -> str:

@@ -31,7 +31,7 @@ async def test_a_new_broker_group_takes_over_if_another_routes_already(
     monkeypatch, is_routed_elsewhere
 ):
     brokers = Brokers(monkeypatch, a=["rule"] if is_routed_elsewhere else None, b=None)
-    await brokers.bindings.repair(["rule"])
+    await brokers.bindings.repair(lambda: ["rule"])
     name, change = brokers.added[-1]
     assert (name, change.add, change.takes_over) == ("b", ["rule"], is_routed_elsewhere)
     brokers.client.extend_topic.assert_awaited_with("mail", "b")
@@ -41,7 +41,7 @@ async def test_a_broker_group_gets_the_rules_that_it_missed_but_none_that_was_re
     brokers, rules = Brokers(monkeypatch, a=None, b=None), ["old", "missed", "removed"]
     await brokers.bindings.add(rules, is_complete=True)
     brokers.rules = {"a": ["old", "missed"], "b": ["old"]}
-    await brokers.bindings.repair(rules, was_routed=True)
+    await brokers.bindings.repair(rules.copy, was_routed=True)
     assert brokers.rules == {"a": ["old", "missed"], "b": ["old", "missed"]}
 
 
@@ -51,13 +51,13 @@ async def test_a_worker_declares_its_rules_once_after_a_forced_switch(monkeypatc
     brokers.client.session.generation_changes = 1
     for expected in (rules, ["kept"]):
         brokers.rules = {"a": ["kept"]}
-        await brokers.bindings.repair(rules, was_routed=True)
+        await brokers.bindings.repair(rules.copy, was_routed=True)
         assert brokers.rules == {"a": expected}
 
 
 async def test_a_worker_that_relies_on_routing_restores_it_where_none_is_left(monkeypatch):
     brokers = Brokers(monkeypatch, a=None)
-    await brokers.bindings.repair(["rule"], was_routed=True)
+    await brokers.bindings.repair(lambda: ["rule"], was_routed=True)
     assert brokers.added[0][1].takes_over
 
 
@@ -68,5 +68,18 @@ async def test_a_worker_declares_its_rules_once_in_a_new_exchange(monkeypatch, n
     brokers.topic_id = topic_id
     for expected in (rules, ["sender's"]):
         brokers.rules = {name: ["sender's"]}
-        await brokers.bindings.repair(rules, was_routed=True)
+        await brokers.bindings.repair(rules.copy, was_routed=True)
         assert brokers.rules == {name: expected}
+
+
+async def test_a_rule_that_is_removed_while_a_repair_waits_is_not_declared_again(monkeypatch):
+    def route_after_an_unbind(**_):
+        rules[:] = brokers.rules["a"] = ["kept"]
+        return ["a"]
+
+    brokers, rules = Brokers(monkeypatch, a=None), ["kept", "removed"]
+    await brokers.bindings.add(rules, is_complete=True)
+    brokers.client.session.generation_changes = 1
+    brokers.bindings._broker_names.side_effect = route_after_an_unbind
+    await brokers.bindings.repair(rules.copy, was_routed=True)
+    assert brokers.rules == {"a": ["kept"]}
