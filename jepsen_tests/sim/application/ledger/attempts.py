@@ -74,7 +74,7 @@ def _may_be_dead_letter(journal: Journal, group: Group, sent: Sent, at_s: float)
     # A lease counts, even if its response never reached a handler.
     lost = journal.ends[group.name] + voided
     lost += _LOST_RESPONSES_MAX if journal.scenario.cluster.has_followers else 0
-    if not group.automatic:
+    if not group.automatic or journal.scenario.cluster.old_level:  # isolation needs level 5
         return len(counted) + lost > group.retry_max
     # Skipped time ends a running handler's lease, and it gets the next.
     skips = sum(
