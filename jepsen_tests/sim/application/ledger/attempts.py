@@ -63,9 +63,9 @@ def _may_be_dead_letter(journal: Journal, group: Group, sent: Sent, at_s: float)
     if group.retry_max < 0 or group.kind in ("pull", "broadcasting"):
         return False
     deliveries = journal.deliveries[group.name, sent.id]
-    is_innocent = all(each.troubles <= {"hung", "crashed"} for each in deliveries)
     # A consumer that has failed a lost message sends it to the retry topic itself.
     voided = journal.voided[group.name, sent.id]
+    is_innocent = not voided and all(each.troubles <= {"hung", "crashed"} for each in deliveries)
     if group.kind not in LEASING:  # its neighbours' crashes, or a single one, do not count
         return not (group.fatal_max and is_innocent) and len(deliveries) + voided > group.retry_max
     counted = [
