@@ -163,9 +163,9 @@ def _split_switches(journal: Journal, sent: Sent, copies: list[Copy]) -> int:
     inputs = journal.originals(journal.sent[sent.input_id]) if sent.input_id else []
     # A recovered input can have a kept retry in another broker group, which lacks the input's id.
     is_repeatable = not (sent.has_varying_ids and any(it.is_recovered for it in inputs))
-    if is_repeatable and all(
-        it.position.broker_name == copies[0].position.broker_name for it in inputs
-    ):
+    is_input_lost = sent.input_id and not inputs  # unlike its output, so in another broker group
+    is_together = all(it.position.broker_name == copies[0].position.broker_name for it in inputs)
+    if is_repeatable and is_together and not is_input_lost:
         return 0
     return len(journal.find(*TRUNCATING, during=(sent.begin_s, copies[-1].seen_s)))
 
