@@ -34,10 +34,9 @@ def test_an_order_is_confirmed_by_mail(monkeypatch):
     with LocalCluster(replicas=1) as cluster:
         monkeypatch.setenv("SHOP_BROKER", f"dledger://{cluster.nameserver}")
         monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop.settings")
-        monkeypatch.setenv("PYTHONPATH", str(ROOT / "examples" / "celery" / "django"))
+        monkeypatch.setenv("PYTHONPATH", f"{ROOT}:{ROOT / 'examples' / 'celery' / 'django'}")
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM],
-            cwd=ROOT,
             capture_output=True,
             text=True,
             timeout=200,
