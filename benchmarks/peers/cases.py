@@ -48,7 +48,7 @@ class Sizes:
     flow_s: float = 4.0
     java_s: float = 3.0
     single_messages: int = 60_000
-    backlog: int = 12_000  # timed messages of the consumer with prefetch
+    backlog: int = 32_000  # timed messages of the consumer with prefetch
     work_queue_only: bool = False
     kills: int = 1
     limit_megabytes: int = 300

@@ -9,7 +9,7 @@ set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 place=$root/build/peers
-NATS_VERSION=${NATS_VERSION:-v2.12.15}
+NATS_VERSION=${NATS_VERSION:-v2.15.4}
 PYTHON=${PYTHON:-python3}
 
 say() { echo "peers: $*" >&2; }
