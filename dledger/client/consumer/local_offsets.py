@@ -2,7 +2,9 @@
 
 A consumer owns its file by locking a `.lock` file next to it. Further consumers of the same group
 on the same machine use numbered files. A `client_id` in the session settings gives the consumer a
-file name of its own.
+file name of its own. Different names can lead to the same file, because unsafe characters are
+replaced and a file system may ignore case. Each file therefore states its `owner`, and other names
+pass it over. A file without an owner belongs to the first consumer that takes it.
 
 Without a `client_id`, a restarted consumer cannot tell which file was its own. Consumers that ran
 at the same time therefore all resume from the lowest of their offsets. Some may receive duplicates,
@@ -10,11 +12,11 @@ but none misses a message.
 
 The file format is:
 
-    {"version": 1, "since_ms": 1000, "until_ms": 5000,
+    {"version": 1, "owner": "g", "since_ms": 1000, "until_ms": 5000,
      "offsets": [{"topic": "t", "broker": "broker-a", "queue": 0, "offset": 42,
                   "saved_ms": 2000}, …]}
 
-`since_ms` and `until_ms` give the lifetime of the last owner, to within about ten seconds.
+`since_ms` and `until_ms` give the lifetime of the last writer, to within about ten seconds.
 
 A cluster gives offsets out again if it is created again, or restored by version 0.3 or older. A
 resuming consumer therefore checks once per queue that no message before its offset is newer than
@@ -71,6 +73,11 @@ class _File(msgspec.Struct):
     offsets: list[_Entry]
     since_ms: int = 0
     until_ms: int = 0
+    owner: str = ""
+
+    def is_for(self, owner: str) -> bool:
+        """Return whether a consumer with this name may use the offsets."""
+        return self.owner in ("", owner)
 
     def overlaps(self, other: _File) -> bool:
         """Return whether the last writers of this offset file and `other` ran concurrently."""
@@ -96,6 +103,7 @@ class LocalOffsets(Offsets):
         """
         super().__init__(session)
         stem = _UNSAFE.sub("_", name)
+        self._owner = name
         self._dirty = True
         self._wall_ms = session.wall_ms
         self._since_ms = self._until_ms = session.wall_ms()
@@ -103,9 +111,9 @@ class LocalOffsets(Offsets):
             make_folder(directory)
             with open_private(directory / f"{stem}.turn", "ab") as lock_file:
                 wait_for_lock(lock_file.fileno())  # consumers choose their files one at a time
-                self._path, self._lock = _take(directory, stem)
+                self._path, self._lock = _take(directory, stem, name)
                 try:
-                    self._offsets = _resume_offsets(directory, stem, self._path)
+                    self._offsets = _resume_offsets(directory, stem, self._path, name)
                     self._write()
                 except BaseException:
                     self._lock.close()
@@ -174,7 +182,7 @@ class LocalOffsets(Offsets):
 
     def _write(self) -> None:
         self._until_ms = self._wall_ms()
-        _write(self._path, _file(self._offsets, self._since_ms, self._until_ms))
+        _write(self._path, _file(self._offsets, self._since_ms, self._until_ms, self._owner))
         self._dirty = False
 
 
@@ -199,11 +207,16 @@ def _files(directory: Path, name: str) -> Iterator[Path]:
         yield directory / f"{name}.{number}.json"
 
 
-def _take(directory: Path, name: str) -> tuple[Path, IO[bytes]]:
-    for path in _files(directory, name):
-        lock = _lock(path)
-        if lock is not None:
-            return path, lock
+def _take(directory: Path, name: str, owner: str) -> tuple[Path, IO[bytes]]:
+    """Lock a file that `owner` may use. Existing files come first, because they have offsets."""
+    for path in sorted(_files(directory, name), key=lambda each: not each.exists()):
+        if (lock := _lock(path)) is None:
+            continue
+        with contextlib.ExitStack() as ends:
+            ends.enter_context(lock)
+            if _read(path).is_for(owner):
+                ends.pop_all()
+                return path, lock
     raise ConfigError(
         "offset_directory", str(directory), (f"all {_FILES_MAX} offset files of {name} are in use")
     )
@@ -219,7 +232,9 @@ def _lock(path: Path) -> IO[bytes] | None:
     return lock
 
 
-def _resume_offsets(directory: Path, name: str, path: Path) -> dict[MessageQueue, _Position]:
+def _resume_offsets(
+    directory: Path, name: str, path: Path, owner: str
+) -> dict[MessageQueue, _Position]:
     """Return the offsets at which a consumer resumes after locking the file at `path`.
 
     Each is the minimum over that file and all unlocked files that were in use at the same time as
@@ -234,13 +249,13 @@ def _resume_offsets(directory: Path, name: str, path: Path) -> dict[MessageQueue
         lock.close()
         with contextlib.suppress(ConfigError):  # a corrupt file is reported to its next owner
             content = _read(other)
-            if content.overlaps(mine):
+            if content.is_for(owner) and content.overlaps(mine):
                 left.append((other, content))
     for _, content in left:
         for queue, position in _offsets(content).items():
             offsets[queue] = min(position, offsets.get(queue, position))
     for other, content in left:
-        _write(other, _file(offsets, content.since_ms, content.until_ms))
+        _write(other, _file(offsets, content.since_ms, content.until_ms, content.owner))
     return offsets
 
 
@@ -269,9 +284,11 @@ def _write(path: Path, content: _File) -> None:
     os.replace(partial, path)
 
 
-def _file(offsets: dict[MessageQueue, _Position], since_ms: int, until_ms: int) -> _File:
+def _file(
+    offsets: dict[MessageQueue, _Position], since_ms: int, until_ms: int, owner: str
+) -> _File:
     entries = [_Entry(*queue, at.offset, at.saved_ms) for queue, at in sorted(offsets.items())]
-    return _File(1, entries, since_ms, until_ms)
+    return _File(1, entries, since_ms, until_ms, owner)
 
 
 def _offsets(content: _File) -> dict[MessageQueue, _Position]:

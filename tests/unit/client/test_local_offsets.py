@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from bisect import bisect_left
 from collections.abc import Iterator
 from pathlib import Path
@@ -31,8 +32,8 @@ class Clock:
 class StoredOffsets(LocalOffsets):
     """An offset file beside a leader whose clock is an hour ahead, and which has these messages."""
 
-    def __init__(self, machine: Machine, directory: Path) -> None:
-        super().__init__(cast("ClientSession", machine.clock), directory, "cg")
+    def __init__(self, machine: Machine, directory: Path, name: str) -> None:
+        super().__init__(cast("ClientSession", machine.clock), directory, name)
         self._machine = machine
 
     async def end(self, queue: MessageQueue) -> tuple[int, int | None]:
@@ -51,9 +52,9 @@ class Machine:
         self.stored_ms = [0] * 1000  # in each queue, on this machine's clock
         self.started: list[LocalOffsets] = []
 
-    def start(self) -> LocalOffsets:
+    def start(self, name: str = "cg") -> LocalOffsets:
         self.clock.now_ms += 1000
-        self.started.append(StoredOffsets(self, self._directory))
+        self.started.append(StoredOffsets(self, self._directory, name))
         return self.started[-1]
 
     def read(self, consumer: LocalOffsets, *offsets: int) -> None:
@@ -137,3 +138,40 @@ def test_a_consumer_goes_back_to_the_messages_that_a_restored_cluster_has_stored
     first.close()
     machine.start().close()  # it ends before it has reached a broker
     assert committed(machine.start()) == [5, 3]
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_names_that_lead_to_the_same_file_keep_separate_offsets(machine, overlap):
+    first = machine.start("a|b")
+    machine.read(first, 10, 2)
+    if not overlap:
+        first.close()
+    second = machine.start("a_b")
+    assert committed(second) == [None, None]
+    machine.read(second, 3, 9)
+    if overlap:
+        machine.read(first, 10, 3)
+    first.close()
+    second.close()
+    assert committed(machine.start("a_b")) == [3, 9]
+    assert committed(machine.start("a|b")) == [10, 2 + overlap]
+
+
+def test_a_consumer_finds_its_file_after_that_of_another_name_was_deleted(machine):
+    first, second = machine.start("a|b"), machine.start("a_b")
+    machine.read(second, 3, 9)
+    first.close()
+    second.close()
+    first.path.unlink()
+    assert committed(machine.start("a_b")) == [3, 9]
+
+
+def test_a_file_without_an_owner_is_adopted(machine):
+    consumer = machine.start()
+    machine.read(consumer, 3, 9)
+    consumer.close()
+    content = json.loads(consumer.path.read_text())
+    del content["owner"]
+    consumer.path.write_text(json.dumps(content))
+    assert committed(machine.start()) == [3, 9]
+    assert json.loads(consumer.path.read_text())["owner"] == "cg"
