@@ -271,6 +271,8 @@ def clone(
             # The source's own topics do not begin to wait for the target, unless they are named.
             own = () if topic else (RETRY_PREFIX + source, DEAD_LETTER_PREFIX + source)
             await _check_group(admin, target, [name for name in topics if name not in own])
+        if omitted := await losses.of_clone(admin, source):
+            print_notice(f"warning: {omitted}")
         for name in topics:
             await _print_effects(admin, target, name, offsets, offsets.__contains__, nameserver)
         await admin.clone_offsets(source, target, topic)

@@ -48,6 +48,9 @@ class Count:
         unknown = frozenset(name for name, number in pairs if number is None)
         return cls(sum(number or 0 for _, number in pairs), unknown)
 
+    def __add__(self, other: Count) -> Count:
+        return Count(self.known + other.known, self.unknown | other.unknown)
+
     def __bool__(self) -> bool:
         return bool(self.known or self.unknown)
 
@@ -187,17 +190,11 @@ async def of_group(admin: AsyncAdmin, group: str) -> Loss:
         if not any(each.group == group for report in listed for each in report.groups):
             raise
     backlogs = await ask(admin, waiting.backlog(group))
-    timers = await ask(admin, waiting.timers(retry_topic, count_max=1))
-    retries = (
-        count(timers, lambda it: it.topic_total),
-        _sum_queues(backlogs, "lag", retry_topic.__eq__),
-        _sum_queues(backlogs, "retries", retry_topic.__ne__),
-    )
+    retries = await _in_retry_topic(admin, group, backlogs)
+    retries += _sum_queues(backlogs, "retries", retry_topic.__ne__)
     jobs = await ask(admin, admin.jobs().report(group))
     counts = {
-        "Waiting retries, which are deleted": Count(
-            sum(it.known for it in retries), frozenset().union(*(it.unknown for it in retries))
-        ),
+        "Waiting retries, which are deleted": retries,
         "Unconsumed messages, which are no longer kept for it": _sum_queues(
             backlogs, "lag", retry_topic.__ne__
         ),
@@ -208,6 +205,21 @@ async def of_group(admin: AsyncAdmin, group: str) -> Loss:
         online = plural(len(members), "online consumer")
         lines.insert(0, f"{online} will recreate the group unless stopped.")
     return Loss([*lines, *_listed(counts)])
+
+
+async def of_clone(admin: AsyncAdmin, source: str) -> str:
+    """Describe what a copy of a consumer group's offsets omits. Empty if it omits nothing."""
+    backlogs = await ask(admin, admin.waiting().backlog(source))
+    omitted = await _in_retry_topic(admin, source, backlogs)
+    text = f"Retries and replayed dead letters, which only {source} receives: {omitted}."
+    return text if omitted else ""
+
+
+async def _in_retry_topic(admin: AsyncAdmin, group: str, backlogs: Reports[Backlog]) -> Count:
+    """Count the unconsumed messages of a group's retry topic, including those that are not due."""
+    topic = RETRY_PREFIX + group
+    timers = await ask(admin, admin.waiting().timers(topic, count_max=1))
+    return count(timers, lambda it: it.topic_total) + _sum_queues(backlogs, "lag", topic.__eq__)
 
 
 async def of_release(admin: AsyncAdmin, topic: str, group: str) -> Loss:

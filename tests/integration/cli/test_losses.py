@@ -125,6 +125,16 @@ def test_dead_letters_and_scheduled_retries_of_a_group_are_counted(cluster, admi
     assert "deleted without a replay: 0." in notices(cluster, "dlq delete push --replayed")
 
 
+def test_a_clone_warns_of_the_retries_that_it_omits(cluster, admin, producer):
+    admin.move_offset("old", fill(admin, producer, "parcels")[0], 1)
+    clone = "consumer clone --from-group old --to-group new"
+    assert "Retries" not in notices(cluster, clone)
+    admin.create_topic("%RETRY%old", queue_count=1)
+    producer.send(Message("%RETRY%old", b"x"))
+    producer.send(Message("%RETRY%old", b"x"), delay=3600)
+    assert "dead letters, which only old receives: 2." in notices(cluster, clone)
+
+
 def test_a_purge_counts_the_messages_of_its_lite_topic(cluster, admin, producer):
     admin.create_topic("chats", lite=True)
     for name in ("ann", "ann", "bob"):
