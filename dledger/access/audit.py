@@ -101,7 +101,7 @@ class Audit:
         Repeated records of dead-letter replays are suppressed and counted. A line for every
         replayed message could push older records out of the rotating log.
         """
-        text = _shown("; ".join(map(str, needs)), _TEXT_MAX)
+        text = _shown("; ".join(map(str, needs)) or "nothing", _TEXT_MAX)
         fields = {"request": request, **(details or {})}
         named = " ".join(f"{name}={_word(value)}" for name, value in fields.items())
         line = _line("allowed", user, source, f"{named} needs={text}")

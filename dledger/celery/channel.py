@@ -7,7 +7,7 @@ import contextlib
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Sequence
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from queue import Empty
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
@@ -609,7 +609,7 @@ class Channel(RoutingChannel):
         await self._prefetch.close(CLOSE_S)
 
 
-@cache
+@lru_cache(maxsize=1024)  # applications may create queues without limit
 def _warn_of_ignored_argument(argument: str, queue: str) -> None:
     text = "option has no effect: option=%s queue=%s reason=only RabbitMQ has it; %s"
     logger.warning(text, argument, queue, _ALTERNATIVES[argument])

@@ -159,3 +159,9 @@ def test_a_message_id_cannot_change_the_download_header(message_id):
     session = SimpleNamespace(viewer=SimpleNamespace(admin=FakeAdmin(message_id)))
     header = asyncio.run(download(None, request, session)).headers["content-disposition"]
     assert re.fullmatch(r'attachment; filename="[A-Za-z0-9_-]+\.bin"', header)
+
+
+def test_an_audit_record_without_permissions_has_no_empty_field(caplog):
+    with caplog.at_level("INFO"):
+        Audit(SystemClock()).allowed("ann", "127.0.0.1", "UPDATE_TOPIC", [])
+    assert caplog.messages[-1].endswith("request=UPDATE_TOPIC needs=nothing")
