@@ -14,7 +14,8 @@ from docs.generators.docstrings import Docstring, one_line
 from docs.generators.fields import fields, literal
 from docs.generators.markdown import anchor, code, join, table
 
-# The documented names of each module. None stands for the module's `__all__`.
+# The documented names of each module. None stands for the module's `__all__`. A name that several
+# submodules define starts with its submodule.
 MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     "dledger": None,
     "dledger.testing": None,
@@ -23,6 +24,7 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     "dledger.outbox.django": None,
     "dledger.inbox.sqlalchemy": ("Inbox",),
     "dledger.inbox.django": None,
+    "dledger.celery.outbox": ("django.OutboxCelery", "sqlalchemy.OutboxCelery"),
     "dledger.taskiq": ("DLedgerBroker", "DLedgerScheduler"),
     "dledger.opentelemetry": ("instrument", "uninstrument", "context_of", "OpenTelemetry"),
     # Types that the methods of `Admin` take or return.
@@ -78,9 +80,11 @@ INTERNAL: Final = {
     "forked",
     "interpreter_ends",
     "is_empty",
+    "producer_or_acquire",
     "reader",
     "send_half",
     "send_run",
+    "send_task",
     "session",
 }
 INTRODUCTION: Final = """# Python API
@@ -126,14 +130,16 @@ def pages() -> dict[str, str]:
 def _entries() -> Iterator[Entry]:
     """Yield the documented names: the clients first, and each asyncio class after its twin."""
     for module_name, names in MODULES.items():
-        module = import_module(module_name)
-        entries = [
-            Entry(name, module_name, getattr(module, name)) for name in names or module.__all__
-        ]
+        entries = [_load(module_name, name) for name in names or import_module(module_name).__all__]
         for entry in sorted(entries, key=_order):
             is_elsewhere = entry.value in client_settings.classes() or entry.name.endswith("Error")
             if not is_elsewhere and not inspect.ismodule(entry.value):
                 yield entry
+
+
+def _load(package: str, name: str) -> Entry:
+    module, _, attribute = f"{package}.{name}".rpartition(".")
+    return Entry(name, module, getattr(import_module(module), attribute))
 
 
 def _order(entry: Entry) -> tuple[bool, str, bool]:
@@ -160,11 +166,12 @@ def _with_links(text: str, links: Mapping[str, str], page: str) -> str:
         target = links.get(match[1])
         return f"[{match[0]}]({target.removeprefix(page)})" if target else match[0]
 
-    return re.sub(r"```.*?```|`([A-Z][\w.]+|[a-z_]+(?=` \| `dledger))`", link, text, flags=re.S)
+    return re.sub(r"```.*?```|`([A-Z][\w.]+|[\w.]+(?=` \| `dledger))`", link, text, flags=re.S)
 
 
 def _entry(entry: Entry, entries: Mapping[str, Entry]) -> str:
-    heading, origin = f"## {entry.name}", f"`from {entry.module} import {entry.name}`"
+    heading = f"## {entry.name}"
+    origin = f"`from {entry.module} import {entry.name.rpartition('.')[2]}`"
     if inspect.isfunction(entry.value):
         return join(heading, origin, _function(entry.name, entry.value))
     shared = _shared_methods(entry, entries)
