@@ -39,7 +39,7 @@ STARTS_MAX = 2
 class Sizes:
     """Amounts and durations (in seconds) of each round."""
 
-    rounds: int = 5
+    rounds: int = 3
     idle_s: float = 2.0
     warm_up_s: float = 1.5
     load_s: float = 2.5
