@@ -181,7 +181,7 @@ class BatchRetries:
         if kind.definite and self._has_stale_route(error):
             return Decision(Action.MOVE, Remedy.REFRESH_ROUTE, pauses=True)
         is_final = self._is_final and self._is_final(error.refusal, total_messages(batch))
-        if is_final or kind.step is Step.GIVE_UP:
+        if (is_final and kind.definite) or kind.step is Step.GIVE_UP:
             action = Action.SPLIT if self._may_split else Action.FAIL
             is_disk_full = kind.step is Step.FIND_LEADER
             return self._unless_movable(action) if is_disk_full else Decision(action)

@@ -185,3 +185,7 @@ def test_a_batch_leaves_a_full_broker_group_once_before_it_is_deferred(code):
 def test_a_delayed_batch_leaves_a_full_disk_whole():
     full = BrokerResponseError(ResponseCode.SERVICE_NOT_AVAILABLE, "").because(Refusal.TIMERS_FULL)
     assert fail(retries_of(items(is_delayed=True)), full).action is Action.MOVE
+
+
+def test_a_timeout_is_not_a_final_refusal():
+    assert fail(retries_of(is_final=lambda *_: True), TIMEOUT) == fail(retries_of(), TIMEOUT)
