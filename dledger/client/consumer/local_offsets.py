@@ -1,10 +1,10 @@
 """The local offset file of a broadcasting consumer.
 
-A consumer owns its file by locking a `.lock` file next to it. Further consumers of the same group
+A consumer holds its file by locking a `.lock` file next to it. Further consumers of the same group
 on the same machine use numbered files. A `client_id` in the session settings gives the consumer a
 file name of its own. Different names can lead to the same file, because unsafe characters are
 replaced and a file system may ignore case. Each file therefore states its `owner`, and other names
-pass it over. A file without an owner belongs to the first consumer that takes it.
+skip that file. A file without an owner belongs to the first consumer that takes it.
 
 Without a `client_id`, a restarted consumer cannot tell which file was its own. Consumers that ran
 at the same time therefore all resume from the lowest of their offsets. Some may receive duplicates,
@@ -223,7 +223,7 @@ def _take(directory: Path, name: str, owner: str) -> tuple[Path, IO[bytes]]:
 
 
 def _lock(path: Path) -> IO[bytes] | None:
-    """Lock an offset file; return `None` if another consumer owns it."""
+    """Lock an offset file; return `None` if another consumer holds it."""
     with contextlib.ExitStack() as ends:
         lock = ends.enter_context(open_private(path.with_suffix(".lock"), "ab"))
         if not try_lock(lock.fileno()):
@@ -247,7 +247,7 @@ def _resume_offsets(
         if other == path or not other.exists() or (lock := _lock(other)) is None:
             continue
         lock.close()
-        with contextlib.suppress(ConfigError):  # a corrupt file is reported to its next owner
+        with contextlib.suppress(ConfigError):  # a corrupt file is reported to its next user
             content = _read(other)
             if content.is_for(owner) and content.overlaps(mine):
                 left.append((other, content))
