@@ -35,16 +35,23 @@ def chromium():
         yield found
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster(chromium):
     with LocalCluster(3) as running:
         yield running
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def console(cluster):
     with served(cluster.nameserver) as address:
         yield address
+
+
+@pytest.fixture
+def page(chromium, console, cluster):
+    """A browser page on a cluster with every kind of stuck message."""
+    with Stuck(cluster.nameserver), open_page(chromium, console) as opened:
+        yield opened
 
 
 def test_an_empty_cluster(chromium, console):
@@ -77,17 +84,21 @@ def test_strangers_see_nothing_of_a_cluster_without_users(chromium, cluster):
         page.get_by_role("alert").filter(has_text="this cluster has no users yet").wait_for()
 
 
-def test_every_cause_is_at_most_three_clicks_away(chromium, console, cluster, monkeypatch):
-    with Stuck(cluster.nameserver), open_page(chromium, console) as page:
-        for key in CAUSES:
-            assert by_links(page, key).clicks <= CLICKS_MAX
-        assert by_key(page, "signup-1").clicks <= CLICKS_MAX
-        check_search(page)
-        check_tasks(page)
-        check_lists(page)
-        check_keyboard(page)
-        assert complaints(page, PAGES) == []
-        check_actions(page, monkeypatch, cluster)
+def test_every_cause_is_at_most_three_clicks_away(page):
+    for key in CAUSES:
+        assert by_links(page, key).clicks <= CLICKS_MAX
+    assert by_key(page, "signup-1").clicks <= CLICKS_MAX
+
+
+def test_stuck_messages_are_found_by_search_lists_and_keyboard(page):
+    check_search(page)
+    check_tasks(page)
+    check_lists(page)
+    check_keyboard(page)
+
+
+def test_the_pages_are_accessible(page):
+    assert complaints(page, PAGES) == []
 
 
 def test_axe_is_installed():
@@ -141,9 +152,7 @@ def check_keyboard(page):
     page.get_by_role("heading", level=1, name="mail-5").wait_for()
 
 
-def check_actions(page, monkeypatch, cluster):
-    """What one can do about stuck messages, each after a look at what it does."""
-
+def test_each_action_shows_its_effect_before_it_runs(page, monkeypatch, cluster):
     def do(link, button, said):
         page.get_by_role("link", name=link).first.click()
         page.get_by_role("heading", name="What it will do").wait_for()
@@ -179,10 +188,14 @@ def check_actions(page, monkeypatch, cluster):
     page.get_by_role("link", name="made-here").wait_for(state="detached")
 
 
-def test_every_page_with_data_and_while_a_leader_is_killed(chromium, console, cluster):
+def test_every_page_with_data(chromium, console, cluster):
     names = filled(cluster, "letters", "readers", "Dear Ada")
     with open_page(chromium, console) as page:
         assert walk(page, names)[0] == []
+
+
+def test_every_page_while_a_leader_is_killed(chromium, console, cluster):
+    names = filled(cluster, "letters", "readers", "Dear Ada")
     with (
         open_page(chromium, console) as page,
         open_page(chromium, console, expected=["status of 502"]) as walking,
@@ -197,7 +210,6 @@ def test_every_page_with_data_and_while_a_leader_is_killed(chromium, console, cl
         page.get_by_role("row").filter(has_text="leader").wait_for()
         page.goto("/groups")
         page.get_by_role("heading", level=1, name="Consumer groups").wait_for()
-        cluster.restart()
 
 
 def test_no_page_pretends_that_a_cluster_that_is_down_is_well(chromium):

@@ -188,22 +188,36 @@ def test_users_groups_and_quotas_are_managed(chromium, cluster):
         assert page.get_by_role("link", name="shop").count() == 0
 
 
-def test_every_page_with_hostile_names_and_without_rights(chromium, cluster):
-    names = filled(cluster, HOSTILE_TOPIC, HOSTILE_GROUP, HOSTILE_TEXT)
-    absent = ["status of 400", "status of 404"]
-    with served(cluster.nameserver) as address:
-        with open_page(chromium, address) as page:
-            enter(page, "eve")
-            assert walk(page, names)[0] == []
-        with open_page(chromium, address, expected=absent) as page:
-            enter(page, "eve")
-            assert walk(page, resource_names(*[HOSTILE_TEXT] * 5), allowed=[400, 404])[0] == []
-        with open_page(chromium, address, expected=["status of 403", "status of 404"]) as page:
-            enter(page, "dan")
-            [hidden_team], texts = walk(page, names, allowed=[403])
-            assert "404: Not found\n\nthere is no team" in hidden_team
-            refused = {a.partition("?")[0] for a, text in texts.items() if RIGHT.search(text)}
-            assert refused == REFUSED, texts
+@pytest.fixture(scope="module")
+def hostile_names(cluster):
+    return filled(cluster, HOSTILE_TOPIC, HOSTILE_GROUP, HOSTILE_TEXT)
+
+
+def test_every_page_with_hostile_names(chromium, cluster, hostile_names):
+    with served(cluster.nameserver) as address, open_page(chromium, address) as page:
+        enter(page, "eve")
+        assert walk(page, hostile_names)[0] == []
+
+
+def test_every_page_with_hostile_parameters(chromium, cluster):
+    with (
+        served(cluster.nameserver) as address,
+        open_page(chromium, address, expected=["status of 400", "status of 404"]) as page,
+    ):
+        enter(page, "eve")
+        assert walk(page, resource_names(*[HOSTILE_TEXT] * 5), allowed=[400, 404])[0] == []
+
+
+def test_every_page_without_rights(chromium, cluster, hostile_names):
+    with (
+        served(cluster.nameserver) as address,
+        open_page(chromium, address, expected=["status of 403", "status of 404"]) as page,
+    ):
+        enter(page, "dan")
+        [hidden_team], texts = walk(page, hostile_names, allowed=[403])
+        assert "404: Not found\n\nthere is no team" in hidden_team
+        refused = {a.partition("?")[0] for a, text in texts.items() if RIGHT.search(text)}
+        assert refused == REFUSED, texts
 
 
 def enter(page, name):
