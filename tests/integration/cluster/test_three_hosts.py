@@ -19,6 +19,8 @@ GUIDE = ROOT / "docs" / "operations" / "set-up.md"
 SECURITY = ROOT / "docs" / "security" / "tls.md"
 HOSTS = ("a", "b", "c")
 COMMANDS_MAX = 3
+# `dledger status` fails while an election is running.
+AWAIT_LEADER = "until dledger status >/dev/null; do sleep 1; done"
 
 
 @pytest.fixture
@@ -77,6 +79,7 @@ def test_the_guide_leads_from_empty_disks_to_the_first_message(
         for machine in machines.values():
             machine.install()
             machine.run(start)
+        machines["b"].run(AWAIT_LEADER)
         shown = [machines["b"].run(command) for command in once]
         assert shown[0].count("voter") == 3
         assert shown[-1] == "world\n"
@@ -94,7 +97,7 @@ def test_the_guide_leads_from_empty_disks_to_the_first_message(
         # One command rebuilds the replica after its disk is replaced.
         machines["a"].lose_disk()
         assert "broker-a-0 was rebuilt" in machines["a"].run("dledger replica rebuild")
-        assert machines["b"].run("dledger status").count("voter") == 3
+        assert machines["b"].run(f"{AWAIT_LEADER}; dledger status").count("voter") == 3
         # A removed replica is not shown as down, even if a cluster plan still lists it.
         machines["a"].run("dledger group remove-replica broker-a broker-a-0")
         machines["a"].run("dledger cluster stop")
