@@ -17,7 +17,7 @@ from dledger.client.producer.deferring_producer import DeferringProducer
 from dledger.client.workqueue import WorkQueueClient
 from dledger.errors import DiskFullError
 from dledger.testing import LocalCluster
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 
 KeptShare = import_module("dledger.testing.server_loader.broker.append.kept_share").KeptShare
 DiskBudget = import_module("dledger.testing.server_loader.broker.disk.disk_budget").DiskBudget
@@ -27,10 +27,13 @@ TOPIC = "jobs%exchange"
 
 
 class Site:
-    """A broker with the queues `full` and `empty` on one exchange."""
+    """A broker with the queues `full` and `empty` on one exchange.
 
-    def __init__(self, cluster, admin, connection):
-        self.admin, self.connection = admin, connection
+    A refused send lasts until its timeout, so tests that expect one use the connection `impatient`.
+    """
+
+    def __init__(self, cluster, admin, connection, impatient):
+        self.admin, self.connection, self.impatient = admin, connection, impatient
         self.nameserver = cluster.nameserver
         self.context = cluster._hosts["broker-a-0"]._broker._services.context
         for name in ("full", "empty"):
@@ -41,12 +44,17 @@ class Site:
     def fill(self, percent):
         self.context.gate.kept = KeptShare(10**9, percent * 10**7, {"full": percent * 10**7})
 
-    def publish(self, key, *, is_output=False):
+    def publish(self, key, connection=None, *, is_output=False):
         with mock.patch("dledger.celery.follow_ups.has_running_task", return_value=is_output):
-            self.connection.Producer().publish("task", key, exchange=JOBS)
+            (connection or self.connection).Producer().publish("task", key, exchange=JOBS)
 
     def stored(self, topic):
         return sum(each.offset_max for each in self.admin.bounds(topic))
+
+
+def connect(nameserver, send_timeout=DEADLINE_S, **options):
+    options["send_timeout"] = send_timeout
+    return Connection(f"dledger://{nameserver}", transport_options=options)
 
 
 @pytest.fixture
@@ -55,11 +63,10 @@ def site():
         mock.patch.object(DiskBudget, "limit_kept"),
         LocalCluster(replicas=1) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
-        Connection(
-            f"dledger://{cluster.nameserver}", transport_options={"send_timeout": 1}
-        ) as connection,
+        connect(cluster.nameserver) as connection,
+        connect(cluster.nameserver, send_timeout=1) as impatient,
     ):
-        yield Site(cluster, admin, connection)
+        yield Site(cluster, admin, connection, impatient)
 
 
 @pytest.mark.parametrize(
@@ -72,7 +79,7 @@ def test_an_exchange_refuses_only_what_a_full_queue_would_refuse(
     site.publish("full", is_output=is_output)
     site.fill(refused_percent)
     with pytest.raises(Exception, match="topic full refuses sends: the disk is nearly full"):
-        site.publish("full", is_output=is_output)
+        site.publish("full", site.impatient, is_output=is_output)
     site.publish("empty", is_output=is_output)
     wait_until(lambda: site.stored("full") == site.stored("empty") == 1)
     assert site.stored(TOPIC) == 2
@@ -136,7 +143,7 @@ def test_a_full_queue_fails_no_task_for_another_queue_in_the_same_request(site, 
         site.admin.teams().set("full", stored_bytes=1)
     else:
         site.fill(70)
-    channel = site.connection.default_channel
+    channel = site.impatient.default_channel
 
     def sending(key):
         message = channel.prepare_message("task")
@@ -166,7 +173,7 @@ def test_a_refused_task_waits_for_room_in_its_queue(site):
 
 
 def test_a_plain_task_passes_a_refused_delayed_one(site):
-    client = site.connection.default_channel.cluster_client
+    client = site.impatient.default_channel.cluster_client
     site.admin.create_topic("later", queue_count=1)
     site.admin.teams().set("later", delayed_messages=1)
     message, due = Message("later", b"task"), time.time() + 3600
@@ -182,7 +189,7 @@ def test_a_plain_task_passes_a_refused_delayed_one(site):
 
 
 def test_a_control_command_takes_no_task_of_its_batch_past_a_limit(site):
-    if not hasattr(producer := site.connection.Producer(), "batch"):
+    if not hasattr(producer := site.impatient.Producer(), "batch"):
         pytest.skip("kombu has no batches")
     control = Exchange("celery.pidbox", "fanout")
 
@@ -210,7 +217,7 @@ def test_closing_waits_for_a_task_that_waits_for_room(site):
 
 
 def test_a_plain_output_passes_a_delayed_one_that_the_disk_refuses(site):
-    client = site.connection.default_channel.cluster_client
+    client = site.impatient.default_channel.cluster_client
     site.admin.create_topic("later", queue_count=1)
     site.context.gate.kept = KeptShare(10**9, 9 * 10**8, {"delayed messages": 9 * 10**8})
     send = partial(client.send, Message("later", b"task"), is_output=True)
@@ -236,9 +243,7 @@ def test_each_routing_key_stays_in_order_while_room_comes_and_goes(site, seed):
     with (
         mock.patch.object(site.context.gate, "accepts_kept_topic", accepts),
         mock.patch("dledger.client.producer.deferring_producer.backoff_s", return_value=0.002),
-        Connection(
-            f"dledger://{site.nameserver}", transport_options={"confirm_publish": False}
-        ) as connection,
+        connect(site.nameserver, confirm_publish=False) as connection,
     ):
         producer = connection.Producer()
         for number, key in enumerate(keys):
@@ -255,7 +260,7 @@ def test_each_routing_key_stays_in_order_while_room_comes_and_goes(site, seed):
 
 @pytest.mark.parametrize("priority", [None, 1])
 def test_refused_tasks_share_their_retries(site, priority):
-    client = site.connection.default_channel.cluster_client
+    client = site.impatient.default_channel.cluster_client
     site.admin.create_topic("later", queue_count=2)
     site.admin.teams().set("later", delayed_messages=1)
     producer = client.queues.producer
@@ -328,7 +333,7 @@ def test_a_topic_avoids_a_full_broker_group_that_accepts_other_sends():
 
 
 def test_deferred_tasks_do_not_time_out_while_earlier_ones_are_stored(site):
-    client, answers = site.connection.default_channel.cluster_client, [False]
+    client, answers = site.impatient.default_channel.cluster_client, [False]
 
     def accepts_slowly(topic, *, is_output):
         time.sleep(0.05 if topic == "full" else 0)
