@@ -120,9 +120,9 @@ def passages(history: Sequence[OffsetEvent], offset: int) -> list[OffsetEvent]:
     """
     found: list[OffsetEvent] = []
     period: OffsetEvent | None = None  # the open period, if it began at or before the message
-    is_discarded = False  # a later period passes the job, but does not deliver it
+    is_discarded = False  # without a reset, a later period passes the job and does not deliver it
     for event in history:
-        if event.kind == EventKind.RESET and event.end <= offset < event.start:
+        if event.kind == EventKind.RESET and event.end <= offset:
             is_discarded = False
         if event.ends_period and not is_discarded:
             if period is not None and offset < event.start:

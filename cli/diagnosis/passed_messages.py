@@ -28,7 +28,17 @@ ACKNOWLEDGED: Final = because(
 
 def explain_passed(message: ReceivedMessage, history: Sequence[OffsetEvent], now_ms: int) -> Reason:
     """Explain how a consumer group got past a message that has no retry or dead letter."""
-    found = [_of_event(message, event, now_ms) for event in passages(history, message.queue_offset)]
+    found: list[Reason] = []
+    discard: OffsetEvent | None = None
+    for event in passages(history, message.queue_offset):
+        reason = _of_event(message, event, now_ms)
+        if discard is not None and reason.cause is Cause.ACKNOWLEDGED:
+            # The history does not record whether the reset undid the discard.
+            text = "{how} at {at}, but a later reset may have brought it back"
+            reason = unknown(text, how=discard.detail, at=At(discard.at_ms))
+        elif event.kind == EventKind.DISCARDED:
+            discard = event
+        found.append(reason)
     if not found:
         return unknown("the group's offset is past it, but there is no record of how it got there")
     # After a reset to an earlier offset, an acknowledgement in any passage counts.

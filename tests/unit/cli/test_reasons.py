@@ -305,11 +305,26 @@ def test_a_filtered_message_may_have_been_consumed_with_an_earlier_filter(stored
     assert ("earlier filter may have matched it" in reason.text) == is_qualified
 
 
-def test_a_cancelled_job_is_not_consumed_by_a_later_period_unless_a_reset_returns_to_it():
+def test_a_cancelled_job_is_not_consumed_by_a_later_period():
     cancelled = OffsetEvent(EventKind.DISCARDED, 1, 3, 4, detail="cancelled")
     history = [cancelled, OffsetEvent(EventKind.CONSUMED, 2, 0, detail="*")]
     assert passages(history, 3) == [cancelled]
     assert passages(history, 2) == history[1:]
-    again = OffsetEvent(EventKind.CONSUMED, 4, 0, detail="*")
-    assert passages([*history, OffsetEvent(EventKind.RESET, 3, 2, 0), again], 3) == [cancelled]
-    assert passages([*history, OffsetEvent(EventKind.RESET, 3, 9, 0), again], 3)[-1] == again
+
+
+@pytest.mark.parametrize(
+    ("resets", "cause"),
+    [
+        ([(2, 0)], Cause.UNKNOWN),  # the job may have been running beyond the committed offset
+        ([(9, 0)], Cause.UNKNOWN),
+        ([(2, 9), (9, 0)], Cause.UNKNOWN),
+        ([(9, 4)], Cause.SKIPPED),
+    ],
+)
+def test_a_reset_to_an_earlier_offset_may_have_revived_a_cancelled_job(resets, cause):
+    history = [CONSUMED, OffsetEvent(EventKind.DISCARDED, 2, 3, 4, detail="cancelled")]
+    history += [OffsetEvent(EventKind.RESET, 3, start, end) for start, end in resets]
+    history.append(replace(CONSUMED, at_ms=4, start=resets[-1][1]))
+    reason = explain_passed(ReceivedMessage(topic="t", body=b"", queue_offset=3), history, NOW)
+    assert reason.cause is cause
+    assert "cancelled" in [value for _, value in reason.pieces()]
