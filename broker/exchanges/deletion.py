@@ -76,7 +76,7 @@ class QueueDeletionHandlers:
         )
         sources = topics_of(context.store.rows, name)
         was_bound = is_bound(context.store.rows, name)
-        deletion = DeleteQueue(name, header.if_empty, context.clock.wall_ms())
+        deletion = DeleteQueue(name, header.if_empty, context.clock.wall_ms(), header.group_only)
         is_deleted = not is_needed and await self._submit(deletion)
         if is_deleted:
             if was_bound:

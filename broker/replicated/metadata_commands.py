@@ -69,6 +69,7 @@ class DeleteQueue(msgspec.Struct, frozen=True, array_like=True):
     name: _Name
     if_empty: bool
     wall_ms: int = 0  # as in `DeleteTopic`
+    group_only: bool = False  # delete only the consumer group, and only if the topic is missing
 
 
 class CommitOffsets(msgspec.Struct, frozen=True, array_like=True):

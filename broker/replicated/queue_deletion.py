@@ -12,9 +12,9 @@ from store.state.write_batch import WriteBatch
 
 
 def may_delete(batch: WriteBatch, command: DeleteQueue) -> bool:
-    """Return whether no other queue is bound to a queue's topic, and it is empty if it must be."""
+    """Return whether no other queue is bound to a queue's topic, and the conditions hold."""
     queue, topic = command.name, batch.topic(command.name)
-    if topic is not None and bindings.has_bindings(batch.rows, topic.topic_id):
+    if topic and (command.group_only or bindings.has_bindings(batch.rows, topic.topic_id)):
         return False
     sources = {queue, retry_topic(queue), *topic_groups.topics_of(batch.rows, queue)}
     return not (command.if_empty and any(_has_backlog(batch, queue, it) for it in sorted(sources)))

@@ -570,6 +570,9 @@ def _delete_topic(batch: WriteBatch, command: DeleteTopic, effects: AppliedEffec
 def _delete_queue(batch: WriteBatch, command: DeleteQueue, effects: AppliedEffects) -> bool:
     if not may_delete(batch, command):
         return False
+    if command.group_only:
+        _delete_group(batch, command.name, effects, delete_offsets=True)
+        return True
     _delete_topic(batch, DeleteTopic(command.name, command.wall_ms), effects)
     topic_generations.forget_declaration(batch.rows, command.name)
     _delete_group(batch, command.name, effects, delete_offsets=True)

@@ -367,12 +367,10 @@ class WorkQueueClient:
 
     async def _delete_inherited_group(self, queue: str) -> None:
         """Delete the copies of a deleted queue's consumer group, unless the queue is back."""
-        header = DeleteGroupHeader(group=queue, clean_offset=True)
+        header = DeleteQueueHeader(topic=queue, group_only=True)
         for name in await find_copies(self.admin.consumer_progress(queue)):
             with contextlib.suppress(DLedgerError):  # `doctor` reports a topic that waits for it
-                if queue not in await self.admin.topology().topics(name):
-                    code = RequestCode.DELETE_SUBSCRIPTION_GROUP
-                    await self.session.call_leader(name, code, header)
+                await self.session.call_leader(name, RequestCode.DELETE_QUEUE, header)
 
     async def _restore_parts(self, queue: str, parts: Mapping[str, TopicConfig]) -> None:
         topology = self.admin.topology()

@@ -90,6 +90,7 @@ class DeleteQueueHeader(Struct, kw_only=True):
     topic: str
     if_empty: bool = field(name="ifEmpty", default=False)
     if_unused: bool = field(name="ifUnused", default=False)
+    group_only: bool = field(name="groupOnly", default=False)  # and only if the topic is missing
 
 
 EXT_DELETED: Final = "deleted"  # in the response to DELETE_QUEUE: "0" if the queue was kept
