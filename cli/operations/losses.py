@@ -189,8 +189,7 @@ async def of_group(admin: AsyncAdmin, group: str) -> Loss:
         listed = filter(None, (await ask(admin, waiting.backlogs())).values())
         if not any(each.group == group for report in listed for each in report.groups):
             raise
-    backlogs = await ask(admin, waiting.backlog(group))
-    retries = await _in_retry_topic(admin, group, backlogs)
+    retries, backlogs = await _count_retries(admin, group)
     retries += _sum_queues(backlogs, "retries", retry_topic.__ne__)
     jobs = await ask(admin, admin.jobs().report(group))
     counts = {
@@ -209,27 +208,39 @@ async def of_group(admin: AsyncAdmin, group: str) -> Loss:
 
 async def of_clone(admin: AsyncAdmin, source: str) -> str:
     """Describe what a copy of a consumer group's offsets omits. Empty if it omits nothing."""
-    backlogs = await ask(admin, admin.waiting().backlog(source))
-    omitted = await _in_retry_topic(admin, source, backlogs)
-    text = f"Retries and replayed dead letters, which only {source} receives: {omitted}."
-    return text if omitted else ""
+    omitted, _ = await _count_retries(admin, source)
+    what = f"Retries and replayed dead letters of all its topics, which only {source} receives"
+    return f"{what}: {omitted}." if omitted else ""
 
 
-async def _in_retry_topic(admin: AsyncAdmin, group: str, backlogs: Reports[Backlog]) -> Count:
-    """Count the unconsumed messages of a group's retry topic, including those that are not due."""
+async def _count_retries(admin: AsyncAdmin, group: str) -> tuple[Count, Reports[Backlog]]:
+    """Count the unconsumed and delayed messages of a group's retry topic; also return its backlogs.
+
+    The timers are read first, so that a retry that becomes due meanwhile is not missed.
+    """
     topic = RETRY_PREFIX + group
     timers = await ask(admin, admin.waiting().timers(topic, count_max=1))
-    return count(timers, lambda it: it.topic_total) + _sum_queues(backlogs, "lag", topic.__eq__)
+    backlogs = await ask(admin, admin.waiting().backlog(group))
+    due = _sum_queues(backlogs, "lag", topic.__eq__)
+    return count(timers, lambda it: it.topic_total) + due, backlogs
 
 
 async def of_release(admin: AsyncAdmin, topic: str, group: str) -> Loss:
     """Describe the release of a consumer group from a topic, which need not exist."""
-    unconsumed = "unknown"
+    unconsumed, advice = "unknown", []
     with suppress(DLedgerError):
-        if not any(group in each for each in (await admin.retention().waiting_for(topic)).values()):
+        awaited = await admin.retention().waiting_for(topic)
+        if not any(group in each for each in awaited.values()):
             return Loss([f"No available broker group keeps {topic} for a group named {group}."])
+        policies = (await admin.retention().get(topic)).items()
+        if any(it.keep_until_consumed and awaited.get(name) == [group] for name, it in policies):
+            advice.append(
+                f"If {group} is its only consumer group, this frees nothing: {topic} then keeps "
+                "all messages for the next one. To skip them, use `dledger consumer reset` instead."
+            )
         unconsumed = str((await Contents.load(admin, topic, [group])).unconsumed(group))
-    return Loss([f"Not consumed by {group}, and left to the retention of {topic}: {unconsumed}."])
+    released = f"Unconsumed messages that {topic} no longer keeps for {group}: {unconsumed}."
+    return Loss([released, *advice])
 
 
 async def of_lite_topic(admin: AsyncAdmin, parent: str, name: str) -> Loss:

@@ -16,6 +16,7 @@ from dledger import (
     TransactionProducer,
     TransactionState,
 )
+from dledger.client.admin.backlogs import Waiting
 from dledger.errors import InvalidParameterError
 from dledger.testing import LocalCluster
 from tests.support.commands import run_command
@@ -109,7 +110,7 @@ def test_retries_and_dead_letters_are_counted(cluster):
     assert "Waiting retries, which are deleted: 3." in printed
     assert set(in_console(cluster, "delete-group", group="mails")) <= set(printed.splitlines())
     assert "dropped: 3." in declined(cluster, "job cancel --group mails --all")
-    assert "of mails: 3." in declined(cluster, "consumer release --group mails --topic mails")
+    assert "for mails: 3." in declined(cluster, "consumer release --group mails --topic mails")
 
 
 def test_dead_letters_and_scheduled_retries_of_a_group_are_counted(cluster, admin, producer):
@@ -132,7 +133,33 @@ def test_a_clone_warns_of_the_retries_that_it_omits(cluster, admin, producer):
     admin.create_topic("%RETRY%old", queue_count=1)
     producer.send(Message("%RETRY%old", b"x"))
     producer.send(Message("%RETRY%old", b"x"), delay=3600)
-    assert "dead letters, which only old receives: 2." in notices(cluster, clone)
+    assert "which only old receives: 2." in notices(cluster, clone)
+
+
+def test_a_retry_that_becomes_due_during_the_count_is_not_missed(monkeypatch):
+    async def timers_after_an_hour(self, *args, **kwargs):
+        await asyncio.to_thread(cluster.advance, hours=1)
+        return await timers(self, *args, **kwargs)
+
+    timers = Waiting.timers
+    with LocalCluster(replicas=1) as cluster, Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic("%RETRY%late", queue_count=1)
+        admin.move_offset("late", admin.queues("%RETRY%late")[0], 0)
+        with Producer(nameserver=cluster.nameserver) as producer:
+            producer.send(Message("%RETRY%late", b"x"), delay=600)
+        monkeypatch.setattr(Waiting, "timers", timers_after_an_hour)
+        assert "which are deleted: 1." in declined(cluster, "consumer delete --group late")
+
+
+def test_a_release_warns_that_a_kept_topic_without_a_group_frees_nothing(cluster, admin, producer):
+    queue, release = fill(admin, producer, "kept")[0], "consumer release --group only --topic kept"
+    admin.move_offset("only", queue, 0)
+    assert "frees nothing" not in declined(cluster, release)
+    admin.retention().set("kept", keep_until_consumed=True)
+    assert "frees nothing" in declined(cluster, release)
+    for each in admin.queues("kept"):
+        admin.move_offset("other", each, 0)
+    assert "frees nothing" not in declined(cluster, release)
 
 
 def test_a_purge_counts_the_messages_of_its_lite_topic(cluster, admin, producer):
