@@ -44,7 +44,9 @@ def image(docker: None) -> str:
 
 @pytest.fixture(scope="session")
 def old_image(docker: None, old_source: Path) -> str:
-    return images.dledger("localhost/dledger:old", old_source)
+    """The previous release, on the only Python that the machine has."""
+    python = f"--build-arg=PYTHON={images.PYTHON_VERSION}"
+    return images.dledger("localhost/dledger:old", old_source, python)
 
 
 @pytest.fixture(scope="session")

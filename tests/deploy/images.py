@@ -12,7 +12,8 @@ from pathlib import Path
 
 from tests.deploy.shell import daemon, daemon_log, eventually, run, succeeds
 
-PYTHON = "python:3.15-slim"
+PYTHON_VERSION = "3.15"
+PYTHON = f"python:{PYTHON_VERSION}-slim"
 HOST_OPTIONS = (
     "--cap-add=SYS_ADMIN",
     "--cgroupns=private",
@@ -80,12 +81,12 @@ def _install_plugins() -> None:
     (plugins / "docker-buildx").chmod(0o755)
 
 
-def dledger(tag: str, source: Path) -> str:
+def dledger(tag: str, source: Path, *options: str) -> str:
     """Build the image of a source tree with that tree's Dockerfile."""
     digest = hashlib.sha256(_image_id(PYTHON).encode())
     for file in [source / "deploy/Dockerfile", *build_context(source)]:
         digest.update(bytes(file.relative_to(source)) + b"\0" + file.read_bytes())
-    command = ["docker", "build", "-f", "deploy/Dockerfile", "-t", tag, "."]
+    command = ["docker", "build", "-f", "deploy/Dockerfile", "-t", tag, ".", *options]
     return _cached(tag, digest.hexdigest(), lambda: run(*command, cwd=source, timeout_s=1200))
 
 

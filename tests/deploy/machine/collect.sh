@@ -1,8 +1,10 @@
 #!/bin/bash
 # Collect the parts of the isolated machine into the directory $1. Complete parts are kept.
+# $2 is the commit of the previous release.
 # This is the only step of `make test-deploy` that uses the network.
 set -euo pipefail
 checkout=$(realpath "$(dirname "$0")/../../..")
+previous=$2
 mkdir -p "$1" && cd "$1"
 exec 9>collect.lock && flock 9
 export DEBIAN_FRONTEND=noninteractive LC_ALL=C.UTF-8
@@ -85,11 +87,14 @@ cpython() {
     cpython/bin/python -m compileall -q -x '/tests?/' cpython/lib/python3.15
 }
 
+# Those of this checkout, and of the previous release, from which the tests upgrade.
 requirements() {
-    cpython/bin/python - "$checkout/pyproject.toml" <<'END'
+    cpython/bin/python - "$checkout/pyproject.toml" \
+        <(git -C "$checkout" show "$previous:pyproject.toml") <<'END'
 import pathlib, sys, tomllib
-file = tomllib.loads(pathlib.Path(sys.argv[1]).read_text())
+file, previous = (tomllib.loads(pathlib.Path(path).read_text()) for path in sys.argv[1:])
 project = file["project"]
+print(*previous["project"]["dependencies"], sep="\n")
 print(*file["build-system"]["requires"], *project["dependencies"], sep="\n")
 print(*project["optional-dependencies"]["console"], sep="\n")
 END

@@ -54,7 +54,8 @@ init_pid() {
 start() {
     [ ! -e "$state" ] || fail "$state exists: stop that machine first"
     findmnt -t cgroup -O memory >/dev/null || fail "the isolated machine needs cgroup v1"
-    "$here/collect.sh" "$cache"
+    "$here/collect.sh" "$cache" "$(PYTHONPATH=$checkout "$venv/bin/python" -c \
+        'from tests.support.released import NEWEST; print(NEWEST)')"
     mkdir -p "$state" "$cache/images"
     trap stop EXIT
     create_cgroups
