@@ -47,6 +47,7 @@ SPREAD_S: Final = 30.0  # an administrator's change reaches all broker groups wi
 # A topic's changes are serialized. Services that start together must not each wait for a slow
 # lookup of its consumer groups in other broker groups.
 LOOKUP_REUSE_S: Final = 2.0
+_APPLY_POLL_S: Final = 0.005
 
 
 class TopicChanges:
@@ -242,6 +243,20 @@ class TopicChanges:
                 name,
                 topic.read_queue_goal,
             )
+            await self._restore_for_racing_sends(name, going)
+
+    async def _restore_for_racing_sends(self, name: str, removed: range) -> None:
+        """Restore removed queues whose sends were accepted before the removal was applied.
+
+        Until the next periodic check, no consumer, lag or condition would see those messages.
+        """
+        raft, last_index = self._context.raft, self._context.log.last_index
+        while raft.applied_index < last_index:
+            await asyncio.sleep(_APPLY_POLL_S)
+            await raft.read_barrier()  # raises if the entries may never be committed
+        topic = self._context.store.topic(name)
+        if topic and (strays := [at for at in removed if self._is_stray(topic, at)]):
+            await self._restore_queues(name, strays[-1] + 1)
 
     async def _are_consumed(self, topic: TopicConfig, queue_ids: range) -> bool:
         """Return whether queues are consumed, also by the groups of other broker groups."""

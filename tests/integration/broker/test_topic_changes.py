@@ -167,6 +167,22 @@ async def test_removed_queues_stay_readable_until_consumed(tmp_path, monkeypatch
         assert await queue_counts(client) == (2, 2)
 
 
+async def test_a_send_that_races_the_removal_of_its_empty_queue_stays_readable(tmp_path):
+    async def send_later(topic, delay_s):
+        await asyncio.sleep(delay_s)
+        return await client.send(topic, b"x", queue_id=1)
+
+    outcomes = set()
+    async with single_broker(tmp_path) as (broker, client):
+        for step in range(40):
+            await client.create_topic(topic := f"t{step}", queues=2)
+            shrink = client.create_topic(topic, queues=1)
+            _, sent = await asyncio.gather(shrink, send_later(topic, step * 0.0002))
+            outcomes.add(is_stored := sent.code == 0)
+            assert broker.store.topic(topic).read_queue_count == 1 + is_stored, step
+    assert outcomes == {True, False}
+
+
 @pytest.mark.parametrize(("topic", "owner"), [("%DLQ%g", REPLAY_GROUP), ("%RETRY%g", "g")])
 async def test_a_queue_of_failed_messages_waits_for_its_owner(tmp_path, monkeypatch, topic, owner):
     monkeypatch.setattr(queue_changes, "QUIET_S", 0)
