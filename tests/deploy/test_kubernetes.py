@@ -161,11 +161,12 @@ def check_served(load, python=()):
 def test_upgrade_and_secure_a_running_cluster(operator, old_image, old_source):
     manifests = (old_source / "deploy/kubernetes/dledger.yaml").read_text()
     for old, new in {
-        "image: dledger": f"image: {old_image}",
+        'image: "dledger"': f"image: {old_image}",
         "kubernetes.io/hostname": "example.com/absent",
         "cpu: 500m": "cpu: 100m",
-        "    [[groups]]": "    [broker.store]\n    retention_hours = 700\n    [[groups]]",
+        "[[groups]]": "[broker.store]\n          retention_hours = 700\n          [[groups]]",
     }.items():
+        assert old in manifests
         manifests = manifests.replace(old, new)
     kubectl("apply", "-f", "-", input=manifests)
     run(ROOT / "deploy/kubernetes/rollout.py")
