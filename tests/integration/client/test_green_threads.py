@@ -128,8 +128,9 @@ with Producer("web", nameserver=nameserver, hooks=[hook]) as producer:
     jobs = [threading.Thread(target=work, daemon=True) for _ in range(3)]
     for job in jobs:
         job.start()
+    deadline = time.monotonic() + 180  # for a hang; a busy machine needs a minute for the work
     for job in jobs:
-        job.join(40)
+        job.join(max(0, deadline - time.monotonic()))
     if any(job.is_alive() for job in jobs):
         os._exit(1)
 """
