@@ -81,7 +81,8 @@ class QueueDeletionHandlers:
         if is_deleted:
             if was_bound:
                 await self._announce()
-            context.audit(command, f"deleted topic and group {name}: if_empty={header.if_empty}")
+            deleted = "group" if header.group_only else "topic and group"
+            context.audit(command, f"deleted {deleted} {name}: if_empty={header.if_empty}")
             logger.info("task queue deleted: queue=%s", name)
             for exchange in filter(self._is_kept_for_nobody, sources):
                 logger.warning(
