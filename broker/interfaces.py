@@ -108,8 +108,8 @@ class RaftView(Protocol):
         """Apply the committed entries whose clients got a response before the entry was applied."""
         ...
 
-    async def read_barrier(self) -> None:
-        """Wait until local reads include every write acknowledged before the call."""
+    async def read_barrier(self, *, with_proposals: bool = False) -> None:
+        """Wait until local reads include every write acknowledged, or proposed, before the call."""
         ...
 
     async def apply_barrier(self) -> None:

@@ -47,7 +47,6 @@ SPREAD_S: Final = 30.0  # an administrator's change reaches all broker groups wi
 # A topic's changes are serialized. Services that start together must not each wait for a slow
 # lookup of its consumer groups in other broker groups.
 LOOKUP_REUSE_S: Final = 2.0
-_APPLY_POLL_S: Final = 0.005
 
 
 class TopicChanges:
@@ -250,10 +249,8 @@ class TopicChanges:
 
         Until the next periodic check, no consumer, lag or condition would see those messages.
         """
-        raft, last_index = self._context.raft, self._context.log.last_index
-        while raft.applied_index < last_index:
-            await asyncio.sleep(_APPLY_POLL_S)
-            await raft.read_barrier()  # raises if the entries may never be committed
+        if self._context.raft.applied_index < self._context.log.last_index:
+            await self._context.raft.read_barrier(with_proposals=True)
         topic = self._context.store.topic(name)
         if topic and (strays := [at for at in removed if self._is_stray(topic, at)]):
             await self._restore_queues(name, strays[-1] + 1)

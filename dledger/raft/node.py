@@ -191,21 +191,21 @@ class ReadBarriers:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def add(self, round_: int, commit_index: int) -> asyncio.Future[None]:
+    def add(self, round_: int, read_index: int) -> asyncio.Future[None]:
         """Return a future that completes when a linearizable read is possible.
 
-        A majority must have responded to heartbeat `round_`, and `commit_index` must be applied.
+        A majority must have responded to heartbeat `round_`, and `read_index` must be applied.
         """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append((round_, commit_index, future))
+        self._waiting.append((round_, read_index, future))
         return future
 
     def release(self, is_confirmed: Callable[[int], bool], applied_index: int) -> None:
         """Resume the reads whose heartbeat a majority confirmed and whose index is applied."""
         waiting = []
-        for round_, commit_index, future in self._waiting:
-            if applied_index < commit_index or not is_confirmed(round_):
-                waiting.append((round_, commit_index, future))
+        for round_, read_index, future in self._waiting:
+            if applied_index < read_index or not is_confirmed(round_):
+                waiting.append((round_, read_index, future))
             elif not future.done():
                 future.set_result(None)
         self._waiting = waiting
@@ -655,10 +655,11 @@ class RaftNode(SnapshotHost):
             except Exception as error:
                 self._fatal(error)
 
-    async def read_barrier(self) -> None:
+    async def read_barrier(self, *, with_proposals: bool = False) -> None:
         """Wait until a linearizable read is possible (Raft's ReadIndex).
 
-        Afterwards the local state includes every write acknowledged before the call.
+        Afterwards the local state includes every write acknowledged before the call, and with
+        `with_proposals` every write proposed before it.
 
         Raises:
             NotLeaderError: This replica is not a leader that accepts requests, or lost leadership.
@@ -670,8 +671,8 @@ class RaftNode(SnapshotHost):
             raise NotLeaderError(self.leader_id, self.term)
         if self._apply_error is not None:
             raise self._apply_error
-        commit_index = self.commit_index
-        future = self._barriers.add(self._engine.begin_round(), commit_index)
+        index = self._log.last_index if with_proposals else self.commit_index
+        future = self._barriers.add(self._engine.begin_round(), index)
         self.wake()
         await future
 

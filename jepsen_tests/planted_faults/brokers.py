@@ -64,7 +64,7 @@ class CommitsAlone(Engine):
 class TrustsItself(RaftNode):
     """K2: a leader that serves reads without confirming its leadership."""
 
-    async def read_barrier(self) -> None:
+    async def read_barrier(self, *, with_proposals: bool = False) -> None:
         """Check only the local role, without a heartbeat quorum."""
         if not self.is_serving:
             raise NotLeaderError(self.leader_id, self.term)

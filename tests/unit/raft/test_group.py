@@ -456,6 +456,24 @@ def test_read_barrier_needs_a_majority() -> None:
     run_virtual(main())
 
 
+def test_read_barrier_can_wait_for_uncommitted_proposals() -> None:
+    async def main() -> None:
+        group = RaftGroup(3)
+        await group.start()
+        await group.put(b"a")
+        leader = await group.serving_leader()
+        await leader.hold_commits(1)
+        before = leader.applied_index
+        leader.propose(b"\x10b", lambda *_: None)
+        await leader.read_barrier()
+        assert leader.applied_index == before
+        await asyncio.wait_for(leader.read_barrier(with_proposals=True), 5)
+        assert leader.applied_index == before + 1
+        await group.stop()
+
+    run_virtual(main())
+
+
 def test_a_slow_follower_has_a_bounded_window_and_catches_up() -> None:
     async def main() -> None:
         group = RaftGroup(3)
