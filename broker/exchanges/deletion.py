@@ -83,7 +83,7 @@ class QueueDeletionHandlers:
                 await self._announce()
             deleted = "group" if header.group_only else "topic and group"
             context.audit(command, f"deleted {deleted} {name}: if_empty={header.if_empty}")
-            logger.info("task queue deleted: queue=%s", name)
+            logger.info("deleted the %s of a task queue: queue=%s", deleted, name)
             for exchange in filter(self._is_kept_for_nobody, sources):
                 logger.warning(
                     "an exchange has lost its last queue, and keeps all further tasks; delete its "

@@ -32,7 +32,6 @@ type Queue = tuple[str, int]  # the topic and the queue ID
 
 _CHANGES: Final[dict[int, str]] = {
     CommandType.DELETE_TOPIC: "deleted topic {0.name}",
-    CommandType.DELETE_QUEUE: "deleted task queue {0.name}",
     CommandType.DELETE_GROUP: "deleted consumer group {0.name}",
     CommandType.RELEASE_TOPIC: "released topic {0.topic} from consumer group {0.group}",
     CommandType.SET_REQUEST_MODE: "set the mode of consumer group {0.group} in topic {0.topic}",
@@ -125,6 +124,10 @@ def _changes(body: Buffer) -> Iterator[LostChange]:
             yield LostChange(f"created or changed consumer group {put.config.name}")
         case CommandType.RESET_OFFSETS if (reset := decode_entry(body)).offsets:
             yield LostChange(f"reset consumer group {reset.group} in topic {reset.topic}")
+        case CommandType.DELETE_QUEUE:
+            deletion = decode_entry(body)
+            kind = "consumer group" if deletion.group_only else "task queue"
+            yield LostChange(f"deleted {kind} {deletion.name}")
         case CommandType.CHANGE_BINDINGS:
             change = decode_entry(body)
             text = f"changed the bindings of task queue {change.queue} to {change.topic}"

@@ -19,6 +19,7 @@ from broker.replicated.command_types import CommandType
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import IdRow, MoveIds
 from broker.replicated.messages_command import HEAD, RUN
+from broker.replicated.metadata_commands import DeleteQueue
 from broker.replicated.move_command import MoveBuilder, MovedMessage
 from broker.replicated.pending_outputs import (
     PIECE_BYTES,
@@ -29,6 +30,7 @@ from broker.replicated.pending_outputs import (
 )
 from broker.replicated.timer_commands import deliver_prefix
 from broker.sites.export import export
+from broker.sites.lost_history import _changes
 from broker.sites.lost_messages import LostMessage, LostMessages, first_lost_index
 from cli.streams.message_parser import MessageParser
 from dledger.dedup import DIGEST_ID_PREFIX
@@ -271,3 +273,9 @@ def test_an_export_that_fills_the_disk_frees_it_again(tmp_path):
         asyncio.run(export(SimpleNamespace(batches=batches), tmp_path / "exported", 0))
     assert not list(tmp_path.iterdir())
     assert str(tmp_path / "exporting") in str(caught.value)
+
+
+@pytest.mark.parametrize(("group_only", "kind"), [(False, "task queue"), (True, "consumer group")])
+def test_a_lost_deletion_names_what_it_has_deleted(group_only, kind):
+    [change] = _changes(encode_entry(DeleteQueue("q", if_empty=False, group_only=group_only)))
+    assert change.text == f"deleted {kind} q"
