@@ -7,10 +7,13 @@ counts as one source, since a single host can own it.
 from __future__ import annotations
 
 import ipaddress
+import logging
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from dledger.errors import ConfigError
+
+logger = logging.getLogger(__name__)
 
 _IDLE_SOURCES_MAX = 4096  # sources tracked only for their handshake rate
 
@@ -109,6 +112,12 @@ class PendingConnections[T]:
         return max(0.0, until_s - now_s - 1.0)
 
     def _drop_oldest(self, source: str) -> T:
+        logger.warning(
+            "too many connections have not sent a request yet, closing the oldest: source=%s "
+            "pending=%d",
+            source,
+            len(self._sources[source]),
+        )
         oldest = next(iter(self._sources[source]))
         self._remove(source, oldest)
         return oldest

@@ -99,12 +99,14 @@ def test_addresses_of_one_ipv6_host_count_as_one_source():
     assert source_of("::ffff:10.0.0.1") == source_of("10.0.0.1") == "10.0.0.1"
 
 
-def test_pending_connections_are_evicted_at_the_limits():
+def test_pending_connections_are_evicted_at_the_limits(caplog):
     pending_connections: PendingConnections[int] = PendingConnections(
         PendingConnectionLimits(connections_max=4, connections_per_address_max=3)
     )
     assert [pending_connections.add(number, "a") for number in range(3)] == [None] * 3
+    assert not caplog.text
     assert pending_connections.add(3, "a") == 0  # the same address's oldest
+    assert "closing the oldest: source=a pending=3" in caplog.text
     assert pending_connections.add(4, "b") is None
     assert pending_connections.add(5, "b") == 1  # the oldest of the busiest address
     pending_connections.left(1, "a")  # a second removal is harmless
