@@ -11,7 +11,6 @@ be faster.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import os
 import socket
@@ -37,9 +36,7 @@ def sink(listener: socket.socket, directory: str, name: str) -> None:
         os.pwrite(descriptor, buffer[:size], total % (FILE_BYTES - READ_BYTES))
         os.fdatasync(descriptor)
         total += size
-        # The source may disconnect once the other peer has acknowledged everything.
-        with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-            connection.sendall(total.to_bytes(8, "big"))
+        connection.sendall(total.to_bytes(8, "big"))
     os.close(descriptor)
 
 
@@ -90,7 +87,7 @@ class Source:
                     self.changed.notify_all()
 
     def run(self, total: int, group: bytes, window: int) -> tuple[float, list[float]]:
-        threads = [threading.Thread(target=self.sync_loop)]
+        threads = [threading.Thread(target=self.sync_loop, daemon=True)]
         threads += [
             threading.Thread(target=self.ack_loop, args=(number,), daemon=True)
             for number in range(len(self.peers))
@@ -150,7 +147,7 @@ def measure(
         total = megabytes * 1_000_000 // group_bytes * group_bytes
         seconds, latencies = source.run(total, os.urandom(group_bytes), window_bytes)
         for peer in peers:
-            peer.shutdown(socket.SHUT_RDWR)
+            peer.shutdown(socket.SHUT_WR)  # the slower peer still sends acknowledgements
         for process in processes:
             process.join(10)
         latencies.sort()

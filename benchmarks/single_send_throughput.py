@@ -68,7 +68,13 @@ class _Sender(asyncio.Protocol):
         return before, after
 
     def connection_made(self, transport: Any) -> None:
+        """Send a first request, since the broker limits the connections that have sent none."""
         self._transport = transport
+        transport.write(encode_request(RequestCode.CHECK_CLIENT_CONFIG, 0, oneway=True))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self.done.done():
+            self.done.set_exception(exc or ConnectionError("the broker closed a connection"))
 
     def begin(self) -> None:
         self._send(self._window)
