@@ -126,8 +126,8 @@ def _changes(body: Buffer) -> Iterator[LostChange]:
             yield LostChange(f"reset consumer group {reset.group} in topic {reset.topic}")
         case CommandType.DELETE_QUEUE:
             deletion = decode_entry(body)
-            kind = "consumer group" if deletion.group_only else "task queue"
-            yield LostChange(f"deleted {kind} {deletion.name}")
+            deleted = "consumer group" if deletion.group_only else "task queue"
+            yield LostChange(f"deleted {deleted} {deletion.name}")
         case CommandType.CHANGE_BINDINGS:
             change = decode_entry(body)
             text = f"changed the bindings of task queue {change.queue} to {change.topic}"
