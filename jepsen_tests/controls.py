@@ -180,7 +180,7 @@ CONTROLS: Sequence[Control] = (
     Control(
         "K21",
         "a group skips messages in new queues",
-        "broker that sets no initial offsets for a topic's new queues",
+        "broker that starts a group at the present end of a topic's new queues",
         "W8",
         ("D1",),
         time_s=10,
