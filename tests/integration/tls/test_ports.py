@@ -258,8 +258,9 @@ def test_pending_connection_limits_do_not_affect_established_ones(certificates, 
             assert (await known.receive()).opaque == 2
 
     run(main)
-    [warning] = warnings_of(caplog)
-    assert "handshake within 0.2 s" in warning
+    eviction, timeout = warnings_of(caplog)
+    assert "closing the oldest: source=127.0.0.1 pending=3" in eviction
+    assert "handshake within 0.2 s" in timeout
 
 
 @pytest.mark.parametrize("mode", ["disabled", "permissive"])
