@@ -109,7 +109,10 @@ class RaftView(Protocol):
         ...
 
     async def read_barrier(self, *, with_proposals: bool = False) -> None:
-        """Wait until local reads include every write acknowledged, or proposed, before the call."""
+        """Wait until local reads include every write acknowledged before the call.
+
+        With `with_proposals`, they also include every write proposed before it.
+        """
         ...
 
     async def apply_barrier(self) -> None:
