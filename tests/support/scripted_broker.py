@@ -137,8 +137,11 @@ class Raft:
     async def apply_barrier(self):
         """Return immediately: there are no followers."""
 
-    async def read_barrier(self):
+    async def read_barrier(self, *, with_proposals=False):
+        proposed = self.group.log.last_index
         await asyncio.sleep(self.group.commit_s)
+        if with_proposals and self.is_serving:
+            self.group.commit(proposed)  # it is due, but timers of one instant have no order
         while self.is_cut_off and self.is_serving:
             await asyncio.sleep(self.group.commit_s)
         if not self.is_serving:
