@@ -44,8 +44,8 @@ class _AuditHook:
 
     def hook(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Invoke the callback if the audit event changes a watched path."""
-        at = _EVENTS.get(event)
-        if at is None or self.called is None:
+        # The hook also runs while the interpreter exits, when the module's globals are gone.
+        if self.called is None or (at := _EVENTS.get(event)) is None:
             return
         path = arguments[at]
         if event == "open" and not arguments[2] & _WRITING:
