@@ -24,7 +24,7 @@ pytest_plugins = [
     "tests.support.slow_tests",
     "tests.support.temporary_files",
 ]
-CLOCKS = ("virtual_time", "steady_time", "real_time")
+CLOCKS = ("virtual_time", "steady_time", "patient_time", "real_time")
 
 use_same_examples()
 gc.set_threshold(20_000, 20, 20)  # as in a broker's process; the collected items are many
@@ -95,6 +95,11 @@ def _clock(request):
         seed = request.config.getoption("seed")
         request.node.add_report_section("setup", "seed", f"virtual time with --seed {seed}")
         with mock.patch.object(asyncio, "run", functools.partial(run_simulated, seed=seed)):
+            yield
+    elif clock == "patient_time":
+        from tests.support.patient_loop import patient_loops  # imports the clients
+
+        with patient_loops():
             yield
     else:
         with contextlib.nullcontext() if clock == "real_time" else steady_loops():

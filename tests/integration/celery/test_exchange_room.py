@@ -22,6 +22,8 @@ from tests.support.waiting import DEADLINE_S, wait_until
 KeptShare = import_module("dledger.testing.server_loader.broker.append.kept_share").KeptShare
 DiskBudget = import_module("dledger.testing.server_loader.broker.disk.disk_budget").DiskBudget
 
+pytestmark = pytest.mark.patient_time
+
 JOBS = Exchange("jobs", "topic")
 TOPIC = "jobs%exchange"
 

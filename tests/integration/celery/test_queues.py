@@ -328,6 +328,7 @@ def test_workers_route_for_brokers_that_do_not_and_hand_over_the_backlog(
             assert sum(bounds.offset_max for bounds in admin.bounds(name)) == 2
 
 
+@pytest.mark.patient_time
 def test_after_a_timeout_sends_fail_at_once_until_a_broker_is_back(name, monkeypatch):
     monkeypatch.setattr(cluster_client, "OUTAGE_S", 600)
     with LocalCluster(replicas=1) as cluster:

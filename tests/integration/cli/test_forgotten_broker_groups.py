@@ -211,6 +211,7 @@ def test_an_input_that_it_has_completed_stays_completed(two):
 
 
 @pytest.mark.parametrize("dedup_id", [None, "order-0"])
+@pytest.mark.patient_time
 def test_it_refuses_a_producer_that_still_has_its_queue(two, dedup_id):
     two.run("topic create orders")
     with Producer(config=ProducerConfig(send_timeout_s=2), **two.place) as producer:

@@ -234,6 +234,7 @@ def test_a_parent_stays_in_its_broker_group_until_it_is_moved_by_hand(capfd, tmp
         assert shell.consume("--lite-topic * --count 1 --timeout 15") == "a\tbad\n"
 
 
+@pytest.mark.patient_time
 def test_quotas_apply_to_the_parent_and_to_the_consumer_group(shell):
     shell.produce("{parent} --lite-topic a", "x\n" * 20)
     assert shell.consume("--lite-topic a --count 1") == "x\n"
@@ -257,6 +258,7 @@ def send_impatiently(shell, count):
             producer.send(Message(shell.parent, b"x").with_lite_topic(f"t{number}"))
 
 
+@pytest.mark.patient_time
 def test_a_backlog_limit_holds_until_the_lite_topics_are_consumed(shell):
     shell("topic update {parent} --backlog-messages 3")
     assert shell.consume("--lite-topic *") == ""

@@ -87,6 +87,7 @@ def test_settings_are_changed_one_by_one_and_shown(dledger, admin):
         admin.retention().set("set", backlog_messages_max=-1)
 
 
+@pytest.mark.patient_time
 def test_a_backlog_limit_outlives_the_leader(cluster, dledger, admin, producer):
     dledger("topic create limited --queues 1 --backlog-messages 3")
     admin.set_committed("slow", admin.queues("limited")[0], 0)

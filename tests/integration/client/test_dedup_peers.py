@@ -73,6 +73,7 @@ def test_ids_hold_while_broker_groups_are_added_and_retired(cluster):
 
 
 @pytest.mark.parametrize("has_joined", [False, True])
+@pytest.mark.patient_time
 def test_a_send_fails_while_a_broker_group_that_may_have_its_id_is_down(cluster, has_joined):
     send(cluster, "x", B)
     if has_joined:

@@ -81,6 +81,7 @@ def test_outputs_pass_between_two_thirds_and_five_sixths_of_the_disk(stage, gate
         expect_refusal("nearly full", lambda: send_output(stage, output, IMPATIENT))
 
 
+@pytest.mark.patient_time
 def test_only_the_limit_of_another_topic_refuses_ack_and_send(stage):
     stage.limit(stage.name, 2)
     stage.put(b"1", b"2")

@@ -244,6 +244,7 @@ def test_a_lite_topic_waits_for_a_group_although_another_has_read_it(scene, is_k
     assert scene.left(parent) == [0]
 
 
+@pytest.mark.patient_time
 def test_a_full_parent_names_the_attribute_that_frees_it(scene, capsys):
     parent, place = "tenants", ["--nameserver", scene.cluster.nameserver]
     scene.admin.create_topic(parent, lite=True, broker_names=["broker-a"])

@@ -25,6 +25,8 @@ from nameserver.kv_store import KeyValueTable
 from tests.support.rounds import as_earlier_release, confirm_in
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.patient_time
+
 PARENT = {"attributes": {"message.type": "LITE"}, "read_queue_count": 1, "write_queue_count": 1}
 
 

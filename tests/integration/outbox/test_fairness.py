@@ -59,6 +59,7 @@ def test_a_broker_group_that_takes_nothing_does_not_delay_the_keys_of_another(ne
 
 
 @pytest.mark.parametrize("running", [0, 1], ids=["down", "without a leader"])
+@pytest.mark.patient_time
 def test_rows_wait_for_the_only_broker_group_of_their_topic(new_shop, running):
     with LocalCluster(groups=[1, 3]) as cluster:
         shop = new_shop(cluster)
@@ -76,6 +77,7 @@ def test_rows_wait_for_the_only_broker_group_of_their_topic(new_shop, running):
         assert "broker-b may" in shop.rows()[0].error
 
 
+@pytest.mark.patient_time
 def test_drain_passes_refused_rows_and_gives_up_on_a_full_topic(shop):
     shop.cluster.create_topic(full := f"{shop.topic}-full")
     fill_topic(shop.cluster, full)
