@@ -1,4 +1,4 @@
-"""Event loops for blocking clients, on whose clock every response arrives promptly.
+"""Event loops for clients, on whose clock every response arrives promptly.
 
 A send that the broker refuses lasts until its timeout, so tests of refusals use short timeouts.
 If the machine stalls during a request, an ordinary loop reports an unknown outcome instead of the
@@ -11,18 +11,11 @@ from contextlib import contextmanager
 from unittest import mock
 
 from dledger.client.sync import background_loop
-from dledger.codes import RequestCode
+from dledger.remoting.client import LONG_POLLS
 from dledger.remoting.connection import Link
 from tests.support.steady_loop import SteadyLoop
 
 RESPONSE_MAX_S = 0.05  # maximum time counted for one request
-LONG_POLLS = {
-    RequestCode.PULL_MESSAGE,
-    RequestCode.LITE_PULL_MESSAGE,
-    RequestCode.POP_MESSAGE,
-    RequestCode.POP_LITE_MESSAGE,
-    RequestCode.NOTIFICATION,
-}
 
 
 class PatientLoop(SteadyLoop):
@@ -44,7 +37,7 @@ class PatientLoop(SteadyLoop):
 
 @contextmanager
 def patient_loops():
-    """Give each new blocking client a `PatientLoop`."""
+    """Give each new blocking client, and `asyncio.run`, a `PatientLoop`."""
     send = Link._send
 
     def record_and_send(link, code, opaque, *rest, **options):
@@ -55,6 +48,7 @@ def patient_loops():
 
     with (
         mock.patch.object(background_loop, "_new_loop", PatientLoop),
+        mock.patch.object(asyncio.events, "new_event_loop", PatientLoop),
         mock.patch.object(Link, "_send", record_and_send),
     ):
         yield

@@ -11,7 +11,9 @@ from dledger.client.producer.task_producer import TaskProducer
 from dledger.errors import DLedgerError
 from dledger.testing import LocalCluster
 from tests.support.stages import Stage
-from tests.support.waiting import until, wait_until
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.patient_time
 
 IMPATIENT = ProducerConfig(send_timeout_s=0.5)
 SHORT_CALLS = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=1.0))
@@ -39,17 +41,6 @@ def gate(cluster, monkeypatch):
     return pinned
 
 
-def expect_refusal(reason, call):
-    """Repeat a call whose short timeout ended before the broker's response, until it is refused."""
-
-    def is_refused():
-        with pytest.raises(DLedgerError) as caught:
-            call()
-        return reason in str(caught.value)
-
-    wait_until(is_refused)
-
-
 def send_output(stage, message, config=None, **options):
     async def main():
         async with TaskProducer("tasks", config=config, **stage.place) as producer:
@@ -71,17 +62,21 @@ def test_outputs_pass_between_two_thirds_and_five_sixths_of_the_disk(stage, gate
     with stage.simple(config=SHORT_CALLS) as consumer:
         first, second = consumer.receive(2)
         gate.kept = KeptShare(100, 75, holders)
-        with Producer(config=IMPATIENT, **stage.place) as producer:
-            expect_refusal("nearly full", lambda: producer.send(output))
+        with (
+            Producer(config=IMPATIENT, **stage.place) as producer,
+            pytest.raises(DLedgerError, match="nearly full"),
+        ):
+            producer.send(output)
         assert len(consumer.ack_and_send(first, [output])) == 1
         send_output(stage, output)
         send_output(stage, output, dedup_id="once")
         gate.kept = KeptShare(100, 85, holders)
-        expect_refusal("nearly full", lambda: consumer.ack_and_send(second, [output]))
-        expect_refusal("nearly full", lambda: send_output(stage, output, IMPATIENT))
+        with pytest.raises(DLedgerError, match="nearly full"):
+            consumer.ack_and_send(second, [output])
+        with pytest.raises(DLedgerError, match="nearly full"):
+            send_output(stage, output, IMPATIENT)
 
 
-@pytest.mark.patient_time
 def test_only_the_limit_of_another_topic_refuses_ack_and_send(stage):
     stage.limit(stage.name, 2)
     stage.put(b"1", b"2")
@@ -99,8 +94,11 @@ def test_the_sends_of_tasks_pass_the_backlog_limit_and_hold_back_producers(stage
     for number in range(3):
         send_output(stage, output)
         send_output(stage, output, dedup_id=str(number))
-    with Producer(config=IMPATIENT, **stage.place) as producer:
-        expect_refusal("backlog of 6 plus 1", lambda: producer.send(output))
+    with (
+        Producer(config=IMPATIENT, **stage.place) as producer,
+        pytest.raises(DLedgerError, match="backlog of 6 plus 1"),
+    ):
+        producer.send(output)
 
 
 def test_an_output_passes_a_refused_send_without_taking_it_along(stage):
